@@ -33,6 +33,8 @@ HANDBACK_NS = 3 * SECOND
 # A thawed unit that uses less than `_BUSY_CPU_NS` in this time, and waits for no disk, is not saving.
 IDLE_LIMIT_NS = 10 * SECOND
 _BUSY_CPU_NS = IDLE_LIMIT_NS // 50
+# The time that a cleanup gets to notice that a frozen unit was killed.
+_CLEANUP_MARGIN_NS = 2 * SECOND
 # The kernel does the work of any other type of unit, such as a mount.
 _FREEZABLE = (".service", ".target", ".socket", ".timer", ".path")
 
@@ -89,6 +91,17 @@ def find_obstacle(group: Statuses) -> str:
         if status.remains_after_exit and status.has_stop_command and not status.main_pid:
             return f"only ExecStop= stops {name}"
     return ""
+
+
+def is_cleanup_late(now_ns: int, statuses: Statuses) -> bool:
+    """Return True if an ExecStopPost= command may be about to time out, which would block every takeover.
+
+    It may be waiting for a frozen unit, whose port still accepts connections.
+    """
+    return any(
+        each.phase == "stop-post" and now_ns >= each.stop_began_ns + each.stop_timeout_ns - _CLEANUP_MARGIN_NS
+        for each in statuses.values()
+    )
 
 
 def find_timed_out(frozen: Collection[str], statuses: Statuses, *, is_thawed: bool) -> list[str]:

@@ -203,6 +203,24 @@ def test_a_thawed_unit_that_exits_after_a_timeout_of_exec_stop_was_not_killed(ho
 
 
 @pytest.mark.slow
+def test_a_frozen_unit_is_killed_before_a_cleanup_that_may_wait_for_it_times_out(host):
+    app = Resource(Kind.UNIT, "app.service")
+    cleanup = "ExecStopPost={ path=/bin/unlock ; ignore_errors=yes ; pid=0 ; code=(null) ; status=0/0 }"
+    host.fake.write(f"more-{app.name}", cleanup)
+    host.lease.left_ns = HOUR
+    host.driver.start(Call(Op.START, app))
+    assert host.result() == Completed(app, Op.START)
+    host.fake.write(app.name, "deactivating")
+    began_ns = host.loop.now()
+    state = f"SubState=stop-post\nActiveExitTimestampMonotonic={began_ns // 1000}"
+    host.fake.write(f"more-{app.name}", f"{cleanup}\n{state}\nTimeoutStopUSec=4s")
+    host.invoke(Op.STOP, Op.FREEZE)
+    assert host.result() == Completed(WEB, Op.FREEZE)
+    assert host.result() == MustKill(WEB, KillReason.IN_THE_WAY)
+    assert host.loop.now() - began_ns >= 2 * SECOND
+
+
+@pytest.mark.slow
 def test_frozen_processes_are_killed_even_if_systemd_does_not_respond(host, cgroup):
     host.invoke(Op.STOP, Op.FREEZE)
     host.result()
