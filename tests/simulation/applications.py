@@ -61,7 +61,9 @@ class Applications:
         for other, part in self._running:
             if other is not host and part in UNITS and other.units[part].cgroup.frozen_at is not None:
                 is_unheard = kind in host.emergency.names and not other.emergency.resources
-                other.units[part].cgroup.overlap = "an emergency start was not reported" * is_unheard
+                cgroup = other.units[part].cgroup
+                if cgroup.overlap != "":
+                    cgroup.overlap = own_excuse or "an emergency start was not reported" * is_unheard
             elif other is not host:
                 excuse = own_excuse or self._excuse(other, part, host)
                 if kind == part == DISK and DISK not in (*host.emergency.names, *other.emergency.names):
