@@ -1,7 +1,5 @@
 """The steps of `saves` in which the leader loses its lease, so that Redis is frozen in its save (P6.4)."""
 
-import time
-
 from hosts import BOOT_LIMIT_S, HOSTS, expect, wait_for
 from redis_site import LIMIT_S, REDIS, SERVERS, WITNESS, never_two_copies, running
 
@@ -57,9 +55,8 @@ def outage(site, fault="outage", seconds=10):
     """The whole network is out for 10 s."""
     former, _ = install(site)
     with never_two_copies():
-        site.lab(fault, str(seconds * 1000), *HOSTS)
+        site.lab(fault, str(seconds * 1000), *HOSTS, limit_s=seconds + LIMIT_S)
         await_log(site, former, "it is frozen")
-        time.sleep(seconds)
         expect_recovery(site, former)
 
 
