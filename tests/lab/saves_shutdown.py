@@ -107,7 +107,7 @@ def standby_reboot(site):
     _expect_quick_reboot(site, WITNESS)
     site.write_units(
         {
-            f"{REDIS}.d/slow.conf": "[Service]\nExecStopPost=sleep 5\n",
+            f"{REDIS}.d/slow.conf": "[Service]\nExecStopPost=+sleep 5\n",
             "raftctl.service.d/short.conf": "[Service]\nTimeoutStopSec=3\n",
         }
     )
