@@ -188,6 +188,7 @@ def emergency_start(site):
     former, standby = install(site)
     site.lab("kill", standby, WITNESS)
     await_frozen(site, former)
+    expect("is frozen" in site.run(former, "raftctl svcuninstall 2>&1", 6), "svcuninstall would kill Redis")
     site.run(former, "raftctl emergency start --yes")
     expect(running() == [former], "Redis is not running")
     site.expect_saved(former)

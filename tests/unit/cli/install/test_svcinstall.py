@@ -533,6 +533,20 @@ def test_uninstall_is_refused_during_an_emergency_start(world, data, monkeypatch
     assert world.calls() == []
 
 
+def test_uninstall_is_refused_while_a_unit_is_frozen_in_its_stop(world, monkeypatch):
+    world.install()
+    child = world.directory / "app.service/raftctl-frozen"
+    child.mkdir(parents=True)
+    (child / "cgroup.procs").write_text("7\n")
+    (child / "cgroup.freeze").write_text("1\n")
+    (world.directory / "systemctl").write_text('#!/bin/sh\n[ "$1" != show ] || echo /app.service\n')
+    monkeypatch.setattr(svcinstall.freezer, "ROOT", str(world.directory))
+    monkeypatch.setattr(svcinstall.dropins, "read_installed", lambda *_: {"app.service": ""})
+    with pytest.raises(NotAllowed, match="is frozen"):
+        world.uninstall()
+    assert world.unit.exists()
+
+
 def test_uninstall_is_refused_while_paused_after_a_port_change(world):
     previous = world.directory / "8089"
     present = world.directory / "8090"
