@@ -194,7 +194,7 @@ def emergency_start(site):
     site.expect_saved(former)
     # The witness comes first, so that this host leads and adopts Redis. A standby that led would end the run.
     site.lab("boot", WITNESS, limit_s=BOOT_LIMIT_S)
-    site.run(former, f"raftctl wait state LEADER --timeout {LIMIT_S}")
+    site.run(former, f"raftctl wait state=LEADER --timeout {LIMIT_S}")
     site.lab("boot", standby, limit_s=BOOT_LIMIT_S)
     expect_recovery(site, former)
 
