@@ -30,7 +30,7 @@ class Follower:
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        self.stop_ms = host.world.profile.stop_ms
+        self.stop_ms = host.world.profile.hook_stop_ms or host.world.profile.stop_ms
         self.fault: FollowerFault | None = None
         self.is_optional = False
         self.excuse = ""
