@@ -149,7 +149,7 @@ def test_p6_termination_of_a_session_includes_a_group_that_sigterm_has_started(w
         child = int(shell.stdout.readline())
         loop.run(lambda: outcomes)
     loop.close()
-    survived = process_groups.is_alive(child)
+    survived = child in process_groups.members(shell.pid)
     process_groups.send_signal(Group(child, 0), signal.SIGKILL)
     assert outcomes == [True] and survived != with_session
 
