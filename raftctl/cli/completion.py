@@ -16,6 +16,7 @@ from raftctl import actions, client
 from raftctl.actions import KeysRequest, StatusRequest
 from raftctl.cli import manual, output
 from raftctl.cli.commands import COMMANDS, CONFIG, NODE, VISIBLE_COMMANDS, Argument
+from raftctl.cli.install import recipe
 from raftctl.failover.event_names import EVENTS
 from raftctl.util.errors import RaftctlError
 from raftctl.util.exit_status import DONE
@@ -181,6 +182,7 @@ def _keys(node: client.Selection, prefix: str) -> list[tuple[str, str]]:
 # The metavar of an argument → the function that returns its candidates.
 _COMPLETERS: dict[str, Callable[[client.Selection, str], list[tuple[str, str]]]] = {
     "TOPIC": _topics,
+    "RECIPE": lambda *_: recipe.summaries(),
     "EVENT": _events,
     "S[,S]": _states,
     "CONDITION": _conditions,

@@ -55,6 +55,7 @@ if __name__ == "__main__":
 '''
 
 _PACKED = re.compile(r"(raftctl/(\w+/)*\w+\.py|LICENSE|units/\w[\w@.-]*\.service|man/\w[\w.-]*\.[1-9])\Z")
+RECIPE_FILE = re.compile(r"units/recipes/([a-z-]+)/(\w[\w@.-]*)\Z")
 _RESOURCE = re.compile("raftctl/(?=(units|man)/)")
 _NEEDED = ("raftctl/__init__.py", "raftctl/cli/main.py", "units/raftctl.service", "LICENSE")
 
@@ -85,7 +86,9 @@ def contents() -> dict[str, bytes]:
     """Return the files of this copy of raftctl: name in the packed file → content."""
     # An installation has the resources inside the package.
     files = {_RESOURCE.sub("", name): content for name, content in _files().items()}
-    found = {name: content for name, content in files.items() if _PACKED.match(name)}
+    found = {
+        name: content for name, content in files.items() if _PACKED.match(name) or RECIPE_FILE.match(name)
+    }
     for name in _NEEDED:
         if name not in found:
             where = os.path.dirname(raftctl.__file__)

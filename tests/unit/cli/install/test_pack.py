@@ -97,6 +97,7 @@ def test_packed_file_holds_only_sources_and_resources(packed):
     expected |= {
         str(path.relative_to(TOP)) for path in [*TOP.glob("units/*.service"), *TOP.glob("man/*.[1-9]")]
     }
+    expected |= {str(path.relative_to(TOP)) for path in TOP.glob("units/recipes/*/*")}
     assert names == sorted(expected)
     assert entries == {(zipfile.ZIP_STORED, (1980, 1, 1, 0, 0, 0), 0o100644)}
 
@@ -145,6 +146,8 @@ def test_stray_files_in_a_checkout_are_not_packed(packed, tmp_path):
         "raftctl/.hidden.py",
         "raftctl/util/errors.py~",
         "units/raftctl.service.orig",
+        "units/recipes/mail/setup~",
+        "units/recipes/mail/.setup.swp",
         "man/draft.txt",
         "secret",
     ):
