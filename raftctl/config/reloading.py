@@ -7,7 +7,7 @@ import pickle
 
 from raftctl.config.loader import load_for_running
 from raftctl.config.pending import PROCEDURES, AddedItems, PendingChanges
-from raftctl.config.schema import KEYS, MANUAL_FENCE, Applies, Config, NodeConfig, SameOn
+from raftctl.config.schema import KEYS, Applies, Config, NodeConfig, OnWitness, Sharing
 from raftctl.config.vips import VirtualAddress
 from raftctl.util.addresses import Address
 from raftctl.version import __version__
@@ -25,27 +25,25 @@ def _fields(applies: Applies) -> dict[str, str]:
     }
 
 
-_FOLLOWER_FIELDS = ("follower_omits_required", "follower_sets_timeout")
 # Field of `NodeConfig` → its key. A reload changes the fence script, but not whether it is required.
-AT_RELOAD = {**_fields(Applies.ON_RELOAD), **dict.fromkeys(_FOLLOWER_FIELDS, "events")}
+AT_RELOAD = {
+    **_fields(Applies.ON_RELOAD),
+    "follower_omits_required": "events",
+    "follower_sets_timeout": "events",
+}
 AT_NEXT_START = {**_fields(Applies.ON_RESTART), "fence_is_required": "fence"}
 # The loader clears these for a node with priority 0, so they come and go with that role, at a restart.
-_CANDIDATE_FIELDS = ("events", "services", "virtual_addresses", "checks", "monitors", "fence")
+_CANDIDATE_KEYS = tuple(key.name for key in KEYS if key.on_witness is not OnWitness.KEPT)
 
 
 def shared_settings(node: NodeConfig) -> dict[str, str]:
-    """Return key → value as text, for the keys that should be the same on the other members."""
-    scopes = (SameOn.ALL, SameOn.CANDIDATES) if node.priority else (SameOn.ALL,)
-    settings = {key.name: key.as_text(node) for key in KEYS if key.same_on in scopes}
-    if node.fence:  # scripts are compared separately, by digest
-        settings["fence"] = "required" if node.fence_is_required else "not required"
-    elif node.has_manual_fence:
-        settings["fence"] = MANUAL_FENCE
-    if node.virtual_addresses:  # the interface may differ between hosts
-        settings["vip"] = " ".join(sorted(vip.address for vip in node.virtual_addresses))
-    if len(node.cluster_nodes) < 2:  # a node that has joined need not list the members
-        del settings["clusterNodes"]
-    return settings
+    """Return key → value as text, for the keys that should be the same on the other members.
+
+    Scripts are compared separately, by digest.
+    """
+    shared = (Sharing.ALL, Sharing.CANDIDATES) if node.priority else (Sharing.ALL,)
+    keys = [key for key in KEYS if key.sharing in shared and (key.compared_as or key.format)]
+    return {key.name: text for key in keys if (text := (key.compared_as or key.as_text)(node)) is not None}
 
 
 def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]]:
@@ -105,8 +103,7 @@ def update(before: NodeConfig, after: NodeConfig) -> NodeConfig:
     if _toggles_authentication(before, after):
         del changes["secrets"]
     if bool(before.priority) != bool(after.priority):
-        for field in (*_CANDIDATE_FIELDS, *_FOLLOWER_FIELDS):
-            del changes[field]
+        changes = {field: new for field, new in changes.items() if AT_RELOAD[field] not in _CANDIDATE_KEYS}
     # A reload may settle the notation of any key, but brings no ambiguity for a value that it leaves alone.
     possible = (*before.ambiguous_keys, *AT_RELOAD.values())
     changes["ambiguous_keys"] = tuple(key for key in after.ambiguous_keys if key in possible)

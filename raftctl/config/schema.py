@@ -1,7 +1,7 @@
 """The keys of the configuration file: their types and defaults, their parsers, and the table `KEYS`.
 
-To add a key, add a field with its default to `NodeConfig`, and a row to `KEYS`. Loading, reloading,
-`check-config` and the comparison between members all follow from that row.
+To add a key, add a field with its default to `NodeConfig`, and a row to `KEYS`. Loading, reloading, what a
+witness ignores, the checks of scripts, `check-config` and the comparison of members follow from that row.
 
 A parser converts a JSON value, or raises a `UsageError` that says what to fix; its caller adds the file, node
 and key. Paths stay as written here; `loader` resolves them.
@@ -141,14 +141,8 @@ class NodeConfig(NamedTuple):
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
-        """All scripts with their names: the events, then each "check" and "monitor", "fence" and "alert"."""
-        return (
-            *self.events,
-            *(("check", check) for check in self.checks),
-            *(("monitor", monitor) for monitor in self.monitors),
-            *([("fence", self.fence)] if self.fence else []),
-            *([("alert", self.alert)] if self.alert else []),
-        )
+        """All scripts with their names, in the order of `KEYS`. The trust check sees only these."""
+        return tuple(pair for key in KEYS for pair in key.list_scripts(self))
 
     @property
     def fence_timeout_ns(self) -> int:
@@ -159,11 +153,6 @@ class NodeConfig(NamedTuple):
     def has_manual_fence(self) -> bool:
         """Whether this node may lead, and requires a fence for which it has no script."""
         return bool(self.priority) and self.fence_is_required and self.fence is None
-
-    @property
-    def has_workload(self) -> bool:
-        """Whether this node has `services` to start when it leads, or a `leader` hook."""
-        return bool(self.services) or "leader" in dict(self.events)
 
 
 class Config(NamedTuple):
@@ -610,12 +599,24 @@ class Applies(enum.Enum):
     ON_INSTALL = enum.auto()  # only `svcinstall` uses it
 
 
-class SameOn(enum.Enum):
-    """The members that should have the same value. `doctor` warns if they do not."""
+class Sharing(enum.Enum):
+    """The members that should have the same value, and the same scripts. `doctor` warns if they do not."""
 
-    NONE = enum.auto()
+    LOCAL = enum.auto()  # none
     ALL = enum.auto()
     CANDIDATES = enum.auto()  # those that may lead
+
+
+class OnWitness(enum.Enum):
+    """What becomes of the value on a node with priority 0. Unless it is KEPT, it follows that role."""
+
+    KEPT = enum.auto()
+    DROPPED = enum.auto()  # the field has its default
+    FILTERED = enum.auto()  # `loader` drops a part of it
+
+
+# Takes the name of a script and the script, and returns the script to put in its place.
+ScriptVisitor = Callable[[str, Any], Any]
 
 
 class Key(NamedTuple):
@@ -628,103 +629,121 @@ class Key(NamedTuple):
     name: str
     scope: Scope
     parse: Callable[[Any], object]
-    field: str = ""
-    format: ValueFormat | None = None
-    applies: Applies = Applies.ON_RESTART
-    same_on: SameOn = SameOn.NONE
+    field: str
+    format: ValueFormat | None
+    applies: Applies
+    sharing: Sharing
+    on_witness: OnWitness
+    map_scripts: Callable[[str, Any, ScriptVisitor], object] | None
+    """Given the key's name and value, visits each script and returns the new value. None: it has none."""
+    compared_as: Callable[[NodeConfig], str | None] | None = None
+    """The text that members compare, if not `as_text`. It leaves this host. None means no comparison."""
 
     def as_text(self, config: NodeConfig | Config) -> str:
         """Return the key's value in `config` for display."""
         value = getattr(config, self.field)
         return "none" if value in (None, ()) or self.format is None else self.format.text(value)
 
+    def list_scripts(self, node: NodeConfig) -> list[tuple[str, Script | Check]]:
+        """Return the key's scripts with their names."""
+        found: list[tuple[str, Script | Check]] = []
+        if self.map_scripts:
+            self.map_scripts(self.name, getattr(node, self.field), lambda *pair: found.append(pair))
+        return found
 
+
+def _one_script(name: str, script: Script | None, visit: ScriptVisitor) -> object:
+    return script and visit(name, script)
+
+
+def _script_list(name: str, scripts: Sequence[Check], visit: ScriptVisitor) -> object:
+    return tuple(visit(name, script) for script in scripts)
+
+
+def _named_scripts(_: str, pairs: Sequence[tuple[str, Script]], visit: ScriptVisitor) -> object:
+    return tuple((name, visit(name, script)) for name, script in pairs)
+
+
+def _members(node: NodeConfig) -> str | None:
+    # A node that has joined need not list the members.
+    return LIST.text(node.cluster_nodes) if len(node.cluster_nodes) > 1 else None
+
+
+def _fence_mode(node: NodeConfig) -> str:
+    if node.fence:
+        return "required" if node.fence_is_required else "not required"
+    return MANUAL_FENCE if node.has_manual_fence else "none"
+
+
+def _bare_vips(node: NodeConfig) -> str:
+    # The interface may differ between hosts.
+    return " ".join(sorted(vip.address for vip in node.virtual_addresses)) or "none"
+
+
+_heartbeat = _raft_duration_between(quantities.MILLISECOND, quantities.HOUR)
 _election = _raft_duration_between(SHORTEST_ELECTION, LONGEST_ELECTION)
+_takeover_delay = duration_between(0, LONGEST_TAKEOVER_DELAY)
+_preempt_delay = duration_between(0, quantities.DAY)
+_description = functools.partial(text, example='"My cluster"')
+_own_address = functools.partial(address, own=True)
+_units = one_or_more(unit, "units")
+_mounts = one_or_more(mount_unit, "units")
+_vips = one_or_more(virtual_addresses.parse, "addresses")
 
+_NODE = Scope.NODE
+_ANY = Scope.ANY
+_FILE = Scope.FILE
+_RELOAD = Applies.ON_RELOAD
+_RESTART = Applies.ON_RESTART
+_INSTALL = Applies.ON_INSTALL
+_LOCAL = Sharing.LOCAL
+_ALL = Sharing.ALL
+_CANDIDATES = Sharing.CANDIDATES
+_KEPT = OnWitness.KEPT
+_DROPPED = OnWitness.DROPPED
+_FILTERED = OnWitness.FILTERED
+
+# A new key with scripts goes after the others that have some: releases exchange `AddedItems.scripts`.
 KEYS = (
-    Key("address", Scope.NODE, functools.partial(address, own=True), "address", TEXT),
-    Key("listen", Scope.NODE, host, "listen_host", TEXT),
-    Key("command_port", Scope.NODE, port, "command_port", NUMBER),
-    Key("command_host", Scope.ANY, host, "command_host", TEXT),
-    Key("http", Scope.NODE, endpoint, "http", ENDPOINT),
-    Key("httpHosts", Scope.ANY, host_list, "http_hosts", LIST),
-    Key("name", Scope.NODE, name, "name", TEXT),
-    Key("clusterNodes", Scope.ANY, address_list, "cluster_nodes", LIST, same_on=SameOn.ALL),
-    Key("witness", Scope.ANY, address),
-    Key(
-        "heartbeat",
-        Scope.ANY,
-        _raft_duration_between(quantities.MILLISECOND, quantities.HOUR),
-        "heartbeat_ns",
-        DURATION,
-        same_on=SameOn.ALL,
-    ),
-    Key("election min", Scope.ANY, _election, "election_min_ns", DURATION, same_on=SameOn.ALL),
-    Key("election max", Scope.ANY, _election, "election_max_ns", DURATION, same_on=SameOn.ALL),
-    Key(
-        "takeover delay",
-        Scope.ANY,
-        duration_between(0, LONGEST_TAKEOVER_DELAY),
-        "takeover_delay_ns",
-        DURATION,
-        same_on=SameOn.ALL,
-    ),
-    Key("join", Scope.ANY, address, "join", TEXT),
-    Key("dataDir", Scope.ANY, path, "data_dir", TEXT),
-    Key("logFile", Scope.ANY, path, "log_file", TEXT, Applies.ON_RELOAD),
-    Key("logLevel", Scope.ANY, level, "log_level", TEXT, Applies.ON_RELOAD),
-    Key(
-        "services",
-        Scope.NODE,
-        one_or_more(unit, "units"),
-        "services",
-        LIST,
-        Applies.ON_RELOAD,
-        SameOn.CANDIDATES,
-    ),
-    Key(
-        "exclusiveDisks",
-        Scope.NODE,
-        one_or_more(mount_unit, "units"),
-        "exclusive_disks",
-        LIST,
-        Applies.ON_RELOAD,
-        SameOn.CANDIDATES,
-    ),
-    Key("events", Scope.ANY, parse_events, "events", applies=Applies.ON_RELOAD),
-    Key("check", Scope.ANY, parse_checks, "checks", applies=Applies.ON_RELOAD),
-    Key("monitor", Scope.ANY, parse_monitors, "monitors", applies=Applies.ON_RELOAD),
-    Key("fence", Scope.ANY, parse_fence, "fence", applies=Applies.ON_RELOAD, same_on=SameOn.CANDIDATES),
-    Key("watchdog", Scope.ANY, watchdog, "watchdog", TEXT),
-    Key("alert", Scope.ANY, parse_alert, "alert", applies=Applies.ON_RELOAD),
-    Key(
-        "vip",
-        Scope.ANY,
-        one_or_more(virtual_addresses.parse, "addresses"),
-        "virtual_addresses",
-        VIPS,
-        Applies.ON_RELOAD,
-        SameOn.CANDIDATES,
-    ),
-    Key("priority", Scope.ANY, priority, "priority", NUMBER),
-    Key("priorities", Scope.ANY, priorities),
-    Key("preempt", Scope.ANY, flag, "preempt", FLAG),
-    Key("preempt delay", Scope.ANY, duration_between(0, quantities.DAY), "preempt_delay_ns", DURATION),
-    Key("storeLimit", Scope.ANY, size(1 << 20, LARGEST_STORE), "store_limit", SIZE, same_on=SameOn.ALL),
-    Key("secretFile", Scope.ANY, path, "secret_file", TEXT, Applies.ON_RELOAD),
-    Key("insecure", Scope.ANY, flag, "insecure", FLAG),
-    Key("serviceName", Scope.FILE, service, "service_name", TEXT, Applies.ON_INSTALL),
-    Key(
-        "description",
-        Scope.FILE,
-        lambda value: text(value, '"My cluster"'),
-        "description",
-        TEXT,
-        Applies.ON_INSTALL,
-    ),
-    Key("user", Scope.FILE, user, "user", TEXT),
-    Key("hardened", Scope.FILE, flag, "hardened", FLAG, Applies.ON_INSTALL),
-    Key("nodes", Scope.FILE, lambda value: value),
+    Key("address", _NODE, _own_address, "address", TEXT, _RESTART, _LOCAL, _KEPT, None),
+    Key("listen", _NODE, host, "listen_host", TEXT, _RESTART, _LOCAL, _KEPT, None),
+    Key("command_port", _NODE, port, "command_port", NUMBER, _RESTART, _LOCAL, _KEPT, None),
+    Key("command_host", _ANY, host, "command_host", TEXT, _RESTART, _LOCAL, _KEPT, None),
+    Key("http", _NODE, endpoint, "http", ENDPOINT, _RESTART, _LOCAL, _KEPT, None),
+    Key("httpHosts", _ANY, host_list, "http_hosts", LIST, _RESTART, _LOCAL, _KEPT, None),
+    Key("name", _NODE, name, "name", TEXT, _RESTART, _LOCAL, _KEPT, None),
+    Key("clusterNodes", _ANY, address_list, "cluster_nodes", LIST, _RESTART, _ALL, _KEPT, None, _members),
+    Key("witness", _ANY, address, "", None, _RESTART, _LOCAL, _KEPT, None),
+    Key("heartbeat", _ANY, _heartbeat, "heartbeat_ns", DURATION, _RESTART, _ALL, _KEPT, None),
+    Key("election min", _ANY, _election, "election_min_ns", DURATION, _RESTART, _ALL, _KEPT, None),
+    Key("election max", _ANY, _election, "election_max_ns", DURATION, _RESTART, _ALL, _KEPT, None),
+    Key("takeover delay", _ANY, _takeover_delay, "takeover_delay_ns", DURATION, _RESTART, _ALL, _KEPT, None),
+    Key("join", _ANY, address, "join", TEXT, _RESTART, _LOCAL, _KEPT, None),
+    Key("dataDir", _ANY, path, "data_dir", TEXT, _RESTART, _LOCAL, _KEPT, None),
+    Key("logFile", _ANY, path, "log_file", TEXT, _RELOAD, _LOCAL, _KEPT, None),
+    Key("logLevel", _ANY, level, "log_level", TEXT, _RELOAD, _LOCAL, _KEPT, None),
+    Key("services", _NODE, _units, "services", LIST, _RELOAD, _CANDIDATES, _DROPPED, None),
+    Key("exclusiveDisks", _NODE, _mounts, "exclusive_disks", LIST, _RELOAD, _CANDIDATES, _KEPT, None),
+    Key("events", _ANY, parse_events, "events", None, _RELOAD, _CANDIDATES, _FILTERED, _named_scripts),
+    Key("check", _ANY, parse_checks, "checks", None, _RELOAD, _CANDIDATES, _DROPPED, _script_list),
+    Key("monitor", _ANY, parse_monitors, "monitors", None, _RELOAD, _CANDIDATES, _DROPPED, _script_list),
+    Key("fence", _ANY, parse_fence, "fence", None, _RELOAD, _CANDIDATES, _DROPPED, _one_script, _fence_mode),
+    Key("watchdog", _ANY, watchdog, "watchdog", TEXT, _RESTART, _LOCAL, _DROPPED, None),
+    # Hosts may alert in different ways, and a digest would let others test guesses of a token.
+    Key("alert", _ANY, parse_alert, "alert", None, _RELOAD, _LOCAL, _KEPT, _one_script),
+    Key("vip", _ANY, _vips, "virtual_addresses", VIPS, _RELOAD, _CANDIDATES, _DROPPED, None, _bare_vips),
+    Key("priority", _ANY, priority, "priority", NUMBER, _RESTART, _LOCAL, _KEPT, None),
+    Key("priorities", _ANY, priorities, "", None, _RESTART, _LOCAL, _KEPT, None),
+    Key("preempt", _ANY, flag, "preempt", FLAG, _RESTART, _LOCAL, _KEPT, None),
+    Key("preempt delay", _ANY, _preempt_delay, "preempt_delay_ns", DURATION, _RESTART, _LOCAL, _KEPT, None),
+    Key("storeLimit", _ANY, size(1 << 20, LARGEST_STORE), "store_limit", SIZE, _RESTART, _ALL, _KEPT, None),
+    Key("secretFile", _ANY, path, "secret_file", TEXT, _RELOAD, _LOCAL, _KEPT, None),
+    Key("insecure", _ANY, flag, "insecure", FLAG, _RESTART, _LOCAL, _KEPT, None),
+    Key("serviceName", _FILE, service, "service_name", TEXT, _INSTALL, _LOCAL, _KEPT, None),
+    Key("description", _FILE, _description, "description", TEXT, _INSTALL, _LOCAL, _KEPT, None),
+    Key("user", _FILE, user, "user", TEXT, _RESTART, _LOCAL, _KEPT, None),
+    Key("hardened", _FILE, flag, "hardened", FLAG, _INSTALL, _LOCAL, _KEPT, None),
+    Key("nodes", _FILE, lambda value: value, "", None, _RESTART, _LOCAL, _KEPT, None),
 )
 
 BY_FOLDED_NAME: dict[str, Key] = {fold(key.name): key for key in KEYS}

@@ -20,6 +20,7 @@ from raftctl.failover.model import Report, Script, State
 from raftctl.ipc import UnusableScripts
 from raftctl.net.permissions import user_name
 from raftctl.resources.context import NodeContext
+from raftctl.resources.settings import has_workload
 from raftctl.util.fs import reason
 from raftctl.util.quantities import SECOND
 
@@ -91,7 +92,7 @@ def find_unusable(node: NodeConfig) -> dict[CheckedScript, bool]:
 def _may_be_provided(node: NodeConfig, script: CheckedScript) -> bool:
     """Return True if `script` lacks a file that a resource which starts before it may mount."""
     if script.event == MONITOR:
-        follows_resource = node.has_workload
+        follows_resource = has_workload(node)
     else:
         follows_resource = script.event in (LEADER_HOOK, FOLLOWER_HOOK) and bool(node.services)
     missing = _missing_file(script.argv[0])

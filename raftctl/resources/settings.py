@@ -35,6 +35,12 @@ def configured_resources(node: NodeConfig) -> tuple[Resource, ...]:
     return tuple(resources)
 
 
+def has_workload(node: NodeConfig) -> bool:
+    """Return True if `node` starts more than VIPs when it leads. A `follower` hook alone starts nothing."""
+    workloads = (each for each in configured_resources(node) if each.traits.is_workload)
+    return any(each.start or each.kind is not Kind.SCRIPT for each in workloads)
+
+
 def service_names(node: NodeConfig) -> tuple[str, ...]:
     """Return the workloads that `status` expects by name, in start order: all but the hooks."""
     workloads = (each for each in configured_resources(node) if each.traits.is_workload)

@@ -21,7 +21,8 @@ CONFIG = SimpleNamespace(
     data_dir="/data",
     path="/etc/raftctl.json",
     store_limit=1 << 20,
-    has_workload=False,
+    events=(),
+    virtual_addresses=(),
     fence_is_required=False,
 )
 

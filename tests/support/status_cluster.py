@@ -36,7 +36,6 @@ class Settings:
     service_name = "raft-web"
     election_min_ns = 500_000_000
     election_max_ns = 1_000_000_000
-    has_workload = False
     virtual_addresses = ()
     services = ()
     events = ()

@@ -11,11 +11,10 @@ import pytest
 from support.keys import KEY_A, write_secret
 from support.paths import TOP
 
-from raftctl.config import locate, schema
+from raftctl.config import locate
 from raftctl.config.loader import load, pick
 from raftctl.config.own_address import HostNotListed, assume, find_bind_problem, own_address
 from raftctl.config.schema import NodeConfig
-from raftctl.config.spelling import fold
 from raftctl.failover.model import Script
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
@@ -144,12 +143,6 @@ def test_minimal_file_works_on_every_host(tmp_path, own):
 def test_keys_ignore_case_spaces_and_separators(tmp_path, key):
     content = {"address": "tcp://localhost:1", key: "300 ms"}
     assert read(tmp_path, content).nodes[0].election_min_ns == 300 * MILLISECOND
-
-
-def test_key_names_are_distinct_and_their_fields_exist():
-    assert len({fold(key.name) for key in schema.KEYS}) == len(schema.KEYS)
-    for key in schema.KEYS:
-        assert key.field in ("", *(schema.Config if key.scope is schema.Scope.FILE else NodeConfig)._fields)
 
 
 @pytest.mark.parametrize(
