@@ -121,7 +121,10 @@ class Core:
             leadership_transfer.proceed(self._state, leading, now)
 
     def ready(self, now: Instant) -> Ready:
-        """Replicate new entries, start the next write and return all pending effects."""
+        """Replicate new entries, start the next write and return all pending effects.
+
+        Raises `InvariantError` if the state is inconsistent, so that none of its effects leaves the node.
+        """
         state = self._state
         effects = state.effects
         leading = state.leading
@@ -132,6 +135,7 @@ class Core:
         write = state.take_write(now)
         committed = _take_committed(state) if state.applied_index < state.commit_index else ()
         reads = _take_reads(state) if state.confirmed_reads else ()
+        state.check_invariants()
         summary = (
             state.role,
             state.leader,

@@ -10,8 +10,10 @@ from raftctl.raft import disk_health, election_timeout
 from raftctl.raft.configuration import NO_MEMBERS
 from raftctl.raft.disk_health import NO_HANG
 from raftctl.raft.inputs import (
+    CANDIDATE,
     FOLLOWER,
     LEADER,
+    PRE_CANDIDATE,
     Accepted,
     Decision,
     Rejected,
@@ -137,7 +139,8 @@ class PendingEffects:
 class RaftState:
     """All mutable state of one core, under the headings of Raft Figure 2.
 
-    Only the thread that steps the core may access it.
+    Only the thread that steps the core may access it. `check_invariants` enforces the relations between the
+    indexes, and between the role and its state, that the comments below give.
     """
 
     def __init__(
@@ -163,13 +166,16 @@ class RaftState:
         self.hard = restored.hard_state  # currentTerm and votedFor; change it only with `set_hard`
         self.term = self.hard.term  # shorthand for `hard.term`
         self.log = Log(restored.entries, restored.base)
-        self.snapshots = restored.snapshots  # the latest two, oldest first (Raft §7)
+        self.snapshots = restored.snapshots  # the latest two, oldest first (Raft §7); never past commit_index
 
         # --- Volatile state on all servers
         # How much of the persistent state is on disk.
         self.writes = WriteState(now, restored.committed)
         self._reconcile_log_with_snapshot()  # may replace the log, so it precedes all that is derived from it
-        self.submitted_index = self.log.last_index  # the last entry returned in `Ready.write`
+        # The last entry returned in `Ready.write`; never past the end of the log.
+        self.submitted_index = self.log.last_index
+        # The last entry on disk; never past the end of the log. It exceeds submitted_index only if an
+        # installed snapshot covers entries that are still waiting for the disk.
         self.durable_index = self.log.last_index
         self.durable_term = self.hard.term
         self.durable_before = restored.base  # see `replace_log`
@@ -179,9 +185,11 @@ class RaftState:
         self.partial: Partial | None = None  # the snapshot being received
         self.disk = disk_health.DiskHealth()
 
-        # commitIndex and lastApplied.
+        # commitIndex never decreases, and is never past the end of the log.
         self.commit_index = max(self.snapshot_index, min(restored.committed, self.log.last_index))
-        self.applied_index = self.snapshot_index  # the last entry returned in `Ready.committed`
+        # lastApplied: the last entry returned in `Ready.committed`; never past commit_index. Installing a
+        # snapshot resets it to that snapshot's index, which can be below the latest local snapshot.
+        self.applied_index = self.snapshot_index
 
         # The latest configuration in the log or snapshot.
         self.configuration = NO_MEMBERS
@@ -216,11 +224,32 @@ class RaftState:
         self.leader_commit = 0  # the commit index in the last append from a leader
         self.pending_ack: Acknowledgment | None = None
 
-        # --- Volatile state on candidates: None unless the role is PRE_CANDIDATE or CANDIDATE
+        # --- Volatile state on candidates: set exactly if the role is PRE_CANDIDATE or CANDIDATE
         self.candidacy: CandidateState | None = None
 
-        # --- Volatile state on leaders: None in other roles, and reinitialized after each election
+        # --- Volatile state on leaders: set exactly if the role is LEADER, and new after each election
         self.leading: LeaderState | None = None  # its `progress` has nextIndex and matchIndex
+
+    def check_invariants(self) -> None:
+        """Raise `InvariantError` if the fields contradict each other. They may do so only within a step."""
+        # This runs several times per write, so it calls `require` only on failure.
+        last = self.log.last_index
+        snapshot = self.snapshot_index
+        applied = self.applied_index
+        commit = self.commit_index
+        if not (applied <= commit <= last and snapshot <= commit):
+            require(False, "invalid snapshot, applied, commit or last index", snapshot, applied, commit, last)
+        durable = self.durable_index
+        submitted = self.submitted_index
+        if not ((durable <= submitted or durable <= snapshot) and submitted <= last):
+            require(False, "invalid durable, submitted or last index", durable, submitted, last)
+        leading = self.leading
+        is_candidate = self.role in (PRE_CANDIDATE, CANDIDATE)
+        if (leading is not None) != (self.role == LEADER) or (self.candidacy is not None) != is_candidate:
+            require(False, "state of another role", self.role, leading, self.candidacy)
+        for peer, progress in leading.progress.items() if leading else ():
+            if not progress.match_index < progress.next_index <= last + 1:
+                require(False, "invalid progress", peer, progress.match_index, progress.next_index, last)
 
     def _reconcile_log_with_snapshot(self) -> None:
         require(

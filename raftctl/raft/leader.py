@@ -77,8 +77,8 @@ class PeerProgress:
     )
 
     def __init__(self, next_index: int) -> None:
-        self.match_index = 0
-        self.next_index = next_index
+        self.match_index = 0  # the last entry known to be on the peer's disk; never decreases
+        self.next_index = next_index  # where the next append starts; match_index < next_index <= last + 1
         self.acked_round = self.sent_round = self.latency_ns = 0
         self.requested_at = self.progressed_at = LONG_AGO
         self.last_ack: Instant | None = None

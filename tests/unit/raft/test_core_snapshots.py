@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.raft import lease, snapshot_transfer
+from raftctl.raft import disk_health, lease, snapshot_transfer
 from raftctl.raft.configuration import Member, configuration, encode
-from raftctl.raft.core import Core
+from raftctl.raft.core import APPLY_STEP, Core
 from raftctl.raft.inputs import (
     FOLLOWER,
     LEADER,
@@ -39,6 +39,7 @@ from raftctl.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from raftctl.raft.role_state import CandidateState
 from raftctl.util.errors import InvariantError
 from raftctl.util.instants import Instant
 
@@ -125,6 +126,36 @@ def test_entries_after_a_matching_snapshot_are_kept():
     assert (node.installed, node.writes[-1].base) == ([mark_of(3, 3)], None)
     assert node.append(Position(3, 5), commit=5).match == 5
     assert node.committed == [4, 5]
+
+
+def test_a_snapshot_may_cover_entries_that_still_wait_for_a_slow_disk(monkeypatch):
+    monkeypatch.setattr(disk_health, "WRITE_BYTES", 1)  # one entry per write
+    node = Node(hard=HardState(4, None, 500 * MS))
+    node.stuck = True
+    node.append(Position(1, 1), *log_of([4] * 9, first=2))
+    node.install(mark_of(4, 9), 0, b"x" * 100)
+    for _ in range(3):
+        node.give(Persisted(node.writes[-1].number))
+    assert node.installed == [mark_of(4, 9)] and node.state.submitted_index < node.state.durable_index
+    node.stuck = False
+    node.give(Persisted(node.writes[-1].number))
+    assert node.append(Position(4, 10), commit=10).match == 10
+    assert node.committed == [10]
+
+
+def test_a_local_snapshot_may_overtake_the_one_being_received():
+    last = APPLY_STEP + 10
+    node = Node([1] + [4] * (last - 1), hard=HardState(4, None, 500 * MS))
+    node.stuck = True
+    node.install(mark_of(4, 3), 0, b"x" * 100)
+    node.append(Position(4, last), commit=last)
+    node.drain()
+    node.give(Persisted(node.writes[-1].number), SnapshotTaken(node.core.snapshot_mark(100)))
+    node.committed.clear()
+    node.give(Persisted(node.writes[-1].number))
+    assert node.installed == [mark_of(4, 3)] and node.state.applied_index < node.state.snapshot_index
+    node.drain()
+    assert node.committed == list(range(4, last + 1))
 
 
 def test_a_conflicting_log_is_replaced_with_the_last_chunk():
@@ -460,3 +491,29 @@ def test_compaction_proceeds_in_steps(monkeypatch):
         leader.drain()
         bases.append(leader.state.log.base.index)
     assert bases[-4:] in ([2, 5, 8, 11], [3, 6, 9, 11])
+
+
+# --- invariants
+
+
+@pytest.mark.parametrize(
+    "part, field, value",
+    [
+        ("state", "applied_index", 21),
+        ("state", "commit_index", 21),
+        ("state", "snapshots", (mark_of(4, 21),)),
+        ("state", "durable_index", 21),
+        ("state", "submitted_index", 21),
+        ("state", "role", FOLLOWER),
+        ("state", "leading", None),
+        ("state", "candidacy", CandidateState(Instant(0, 0))),
+        ("peer", "match_index", 21),
+        ("peer", "next_index", 22),
+    ],
+)
+def test_an_inconsistent_core_returns_no_effects(part, field, value):
+    leader = Leader()
+    assert leader.core.ready(leader.now).write is None and leader.state.log.last_index == 20
+    setattr(leader.state if part == "state" else leader.state.progress["n2"], field, value)
+    with pytest.raises(InvariantError):
+        leader.core.ready(leader.now)
