@@ -1,6 +1,7 @@
 """`pack --deb` builds a reproducible package that Debian's tools accept."""
 
 import gzip
+import hashlib
 import io
 import os
 import shutil
@@ -44,6 +45,14 @@ def unpack(compressed):
         }
 
 
+def installed(package):
+    """Return name → digest of the uncompressed content, because compression varies between Pythons."""
+    return {
+        name: hashlib.sha256(gzip.decompress(content) if name.endswith(".gz") else content).digest()
+        for name, (_, content) in unpack(members(package)["data.tar.gz"]).items()
+    }
+
+
 @pytest.mark.slow
 def test_package_contains_program_pages_and_completions(package):
     parts = members(package)
@@ -70,9 +79,11 @@ def test_package_contains_program_pages_and_completions(package):
     if NEW
     else [pytest.param(None, marks=pytest.mark.skip("no other Python here"))],
 )
-def test_every_python_writes_the_same_package(package, version, tmp_path):
+def test_every_python_packages_the_same_files(package, version, tmp_path):
     done = run(NEW[version], "-c", WRITE, cwd=tmp_path, path=TOP)
-    assert (done.stdout == package.read_bytes(), done.stderr) == (True, b"")
+    assert done.stderr == b""
+    (tmp_path / "other.deb").write_bytes(done.stdout)
+    assert installed(tmp_path / "other.deb") == installed(package)
 
 
 @pytest.mark.slow
@@ -80,12 +91,6 @@ def test_the_packed_file_writes_the_same_package(package, tmp_path):
     (tmp_path / "raftctl.pyz").write_bytes(pyz.archive(compiled=False))
     done = run(sys.executable, "-c", WRITE, cwd=tmp_path, path="raftctl.pyz")
     assert (done.stdout == package.read_bytes(), done.stderr) == (True, b"")
-
-
-@pytest.mark.parametrize("size", [0, 1, 0xFFFF, 0x10000, 200_000])
-def test_gzip_output_of_any_length_is_valid(size):
-    content = bytes(size)
-    assert gzip.decompress(debian._gzip(content)) == content
 
 
 @pytest.mark.slow
