@@ -48,7 +48,14 @@ def abbreviate(address: str) -> str:
 # The same few addresses are parsed constantly. The cache is bounded because the input is untrusted.
 @functools.lru_cache(256)
 def parse(text: str) -> Address:
-    """Parse `tcp://host:port`. Raises `UsageError`."""
+    """Parse `tcp://host:port`. Raises `UsageError`.
+
+    >>> parse("tcp://H1:8089")
+    Address(host='h1', port=8089)
+    >>> parse("h1:8089")
+    Traceback (most recent call last):
+    raftctl.util.errors.UsageError: "h1:8089" is not a valid address; expected tcp://host:port
+    """
     return _parse(text, text)
 
 
@@ -68,9 +75,15 @@ def _parse(text: str, written: str) -> Address:
 
 
 def complete(text: str) -> Address:
-    """Parse an address typed by a user, where the scheme and port are optional: `h1`, `[::1]:9000`.
+    """Parse an address typed by a user, where the scheme and port are optional.
 
     Raises `UsageError`, which quotes `text` as it was typed.
+
+    >>> print(complete("h1"), complete("::1"), complete("[::1]:9000"))
+    tcp://h1:8089 tcp://[::1]:8089 tcp://[::1]:9000
+    >>> complete("h1:70000")
+    Traceback (most recent call last):
+    raftctl.util.errors.UsageError: port 70000 in "h1:70000" is out of range; use 1 to 65535
     """
     if "://" in text:
         return parse(text)

@@ -46,6 +46,12 @@ def parse_duration(value: str | float) -> int:
     """Parse a duration into whole ns. A number without a unit means milliseconds.
 
     Raises `UsageError` unless the result is between 0 and `LONGEST`.
+
+    >>> parse_duration("1.5 s"), parse_duration(200)
+    (1500000000, 200000000)
+    >>> parse_duration("2 weeks")
+    Traceback (most recent call last):
+    raftctl.util.errors.UsageError: "weeks" in "2 weeks" is not a time unit; use ms, s, min or h
     """
     is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
     written = f"{value:f}" if isinstance(value, float) else str(value) if is_number else value
@@ -93,7 +99,14 @@ _SIZE_FORM = re.compile(r" *([0-9]{1,15}) *([A-Za-z]*) *")
 
 
 def parse_size(value: str | int) -> int:
-    """Parse a size into bytes: an integer, or text with a unit. Raises `UsageError`."""
+    """Parse a size into bytes: an integer, or text with a unit. Raises `UsageError`.
+
+    >>> parse_size("64 KiB"), parse_size(512)
+    (65536, 512)
+    >>> parse_size("64 MB")
+    Traceback (most recent call last):
+    raftctl.util.errors.UsageError: "64 MB" is not a size; use a number of bytes, KiB, MiB or GiB
+    """
     if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
         return value
     found = _SIZE_FORM.fullmatch(value) if isinstance(value, str) else None
