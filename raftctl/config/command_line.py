@@ -33,14 +33,11 @@ def resolve(argv: tuple[str, ...], directory: str, environ: Mapping[str, str]) -
     local = os.path.normpath(os.path.join(directory, program))
     if "/" in program or os.path.isfile(local):
         return (local, *arguments)
+    import shutil  # slow to import, and most clients do not get here
+
     # Relative entries are skipped: they would depend on the working directory.
-    candidates = (
-        os.path.join(entry, program)
-        for entry in environ.get("PATH", SERVICE_PATH).split(":")
-        if os.path.isabs(entry)
-    )
-    found = (path for path in candidates if os.path.isfile(path) and os.access(path, os.X_OK))
-    path = next(found, local)
+    entries = filter(os.path.isabs, environ.get("PATH", SERVICE_PATH).split(":"))
+    path = shutil.which(program, path=":".join(entries)) or local
     if path == local or os.path.dirname(path) in SERVICE_PATH.split(":"):
         return (path, *arguments)
     return OutsideServicePath((path, *arguments))

@@ -7,6 +7,7 @@ spellings of one key, and control characters in strings. Syntax errors get our o
 
 from __future__ import annotations
 
+import json
 import os
 import stat
 
@@ -53,8 +54,6 @@ class Unreadable(UsageError):
 
 def read_object(path: str) -> dict[str, Any]:
     """Return the JSON object in the file `path`, with its keys as written. Raises `UsageError`."""
-    import json
-
     data = read_regular(path, SIZE_LIMIT)
     try:
         text = data.decode(json.detect_encoding(data))
@@ -62,11 +61,6 @@ def read_object(path: str) -> dict[str, Any]:
         line = error.object[: error.start].count(b"\n") + 1
         where = f"line {line} (byte {error.start})"
         raise UsageError(f"{path}: {where} is not valid {error.encoding.upper()}") from None
-    return parse_text(path, text)
-
-
-def parse_text(path: str, text: str) -> dict[str, Any]:
-    """Like `read_object`, given the file's `text`. Imports `json` only to report an error."""
     text = "\n".join(map(_blank_comment, text.split("\n" if "\n" in text else "\r")))
     if not text.strip():
         raise UsageError(f"{path}: file is empty; a minimal configuration is {_MINIMAL_CONFIG}")
@@ -83,7 +77,7 @@ def parse_text(path: str, text: str) -> dict[str, Any]:
 def _blank_comment(line: str) -> str:
     """Replace a `//` comment with spaces, so that errors keep their positions. A string never spans lines."""
     in_string = False
-    characters = enumerate(line)  # importing `re` would slow down `raftctl state`
+    characters = enumerate(line)
     for column, character in characters:
         if character == '"':
             in_string = not in_string

@@ -4,27 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+import socket
 import sys
 import time
-
-TYPE_CHECKING = False  # see util/errors.py
-if TYPE_CHECKING:
-    import socket
-else:
-    # Importing `socket` would raise the CPU time of `raftctl state` by half. It only extends `_socket`.
-    try:
-        import _socket as socket
-    except ImportError:
-        import socket
 
 _OTHERS_WRITE = 0o002  # stat.S_IWOTH
 # The delay before another attempt if the daemon's backlog is full.
 _RETRY_S = 0.02
-
-
-def new_socket() -> socket.socket:
-    """Return a unix stream socket. It may lack the methods that `socket` adds, such as `makefile`."""
-    return socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
 
 
 def public_socket(command: str) -> str:

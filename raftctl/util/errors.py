@@ -11,7 +11,7 @@ import errno
 
 from raftctl.util.exit_status import DISK, FULL, NO, NO_LEADER, NOT_ALLOWED, UNKNOWN, UNREACHABLE, USAGE
 
-# Importing `typing` would cost `raftctl state` 8 ms. Type checkers recognize this name.
+# Importing `typing` would cost `raftctl state` 4 ms. Type checkers recognize this name.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import TypeVar

@@ -6,20 +6,15 @@ surrogates and nesting deeper than 32 levels.
 
 from __future__ import annotations
 
-import sys
+import json
 
 TYPE_CHECKING = False  # see errors.py
 if TYPE_CHECKING:
-    from json import JSONDecoder
     from typing import Any
 
 _MAX_INTEGER_LENGTH = 20
 # Messages nest five deep. Staying far below the recursion limit keeps code that walks the result safe (P8).
 _MAX_DEPTH = 32
-# JSON whitespace; `str.strip()` would remove more.
-_SPACE = " \t\n\r"
-# Created on first use and kept, because creating one takes longer than parsing a request.
-_decoder: JSONDecoder | None = None
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -51,52 +46,25 @@ def _constant(name: str) -> Any:
     raise ValueError(f"{name} is not valid JSON; use a number")
 
 
-class _Rules:
-    """The attributes that CPython's scanner reads from its context, normally a `json.JSONDecoder`."""
-
-    strict = True
-    array_hook = None
-    object_hook = None
-    object_pairs_hook = staticmethod(_unique)
-    parse_float = staticmethod(_float)
-    parse_int = staticmethod(_integer)
-    parse_constant = staticmethod(_constant)
-
-
-def _scan(text: str) -> Any:
-    """Parse `text` with CPython's private scanner; return None if that fails for any reason."""
-    try:
-        from _json import make_scanner
-
-        found, end = make_scanner(_Rules)(text, 0)  # type: ignore[arg-type]  # the stub's type is wrong
-    except Exception:  # noqa: BLE001 (`json` then parses the text, or reports what is wrong with it)
-        return None
-    return found if end == len(text) else None
-
-
-def _decode(text: str) -> Any:
-    global _decoder
-    # Importing `json` would raise the CPU time of `raftctl state` by half. Where it is loaded, as in the
-    # daemon, there is nothing to gain from the private scanner.
-    found = None if "json" in sys.modules else _scan(text.strip(_SPACE))
-    if found is not None:
-        return found
-    if _decoder is None:
-        import json
-
-        _decoder = json.JSONDecoder(
-            object_pairs_hook=_unique, parse_float=_float, parse_int=_integer, parse_constant=_constant
-        )
-    return _decoder.decode(text)
+# Creating a decoder takes longer than parsing a request.
+_DECODER = json.JSONDecoder(
+    object_pairs_hook=_unique, parse_float=_float, parse_int=_integer, parse_constant=_constant
+)
 
 
 def parse_object(data: bytes) -> dict[str, Any]:
     """Parse the single UTF-8 JSON object in `data`. Thread-safe.
 
     Raises `ValueError` with a one-line message; for a syntax error, its subclass `json.JSONDecodeError`.
+
+    >>> parse_object(b'{"port": 8089}')
+    {'port': 8089}
+    >>> parse_object(b'{"port": 1, "port": 2}')
+    Traceback (most recent call last):
+    ValueError: "port" appears twice; remove one
     """
     try:
-        found = _decode(data.decode("utf-8"))
+        found = _DECODER.decode(data.decode("utf-8"))
     except RecursionError:
         raise ValueError("nested too deeply") from None
     except UnicodeDecodeError:
@@ -121,8 +89,6 @@ def _check_depth(found: dict[str, Any]) -> None:
 
 
 def _check_surrogates(found: dict[str, Any]) -> None:
-    import json
-
     try:
         json.dumps(found, ensure_ascii=False).encode("utf-8")
     except UnicodeEncodeError:

@@ -20,8 +20,8 @@ from raftctl.util.errors import RaftctlError
 from raftctl.util.installation import single_file
 
 # -S skips `site`, which on some hosts imports more than raftctl itself does. The kernel passes only one
-# argument from a #! line, hence sh. Running a zip file imports runpy, which costs 4 of the 16 ms that `state`
-# takes, so `state` bypasses it.
+# argument from a #! line, hence sh. Running a zip file imports runpy, which costs a few milliseconds,
+# so `state` bypasses it.
 START = b"""#!/bin/sh
 case " $* " in *" state "*)
 exec python3 -I -S -c 'import sys, zipimport

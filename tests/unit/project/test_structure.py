@@ -76,14 +76,10 @@ PURE_EXCEPTIONS = {
     ("raftctl.failover.units", "shlex"): "only quotes names",
     ("raftctl.util.addresses", "socket"): "only converts IP addresses",
     ("raftctl.util.refusals", "shlex"): "only quotes names",
-    ("raftctl.util.strict_json", "_json"): "the scanner of json",
-    ("raftctl.util.strict_json", "sys"): "only checks whether json is loaded",
 }
 # The result of `hash` for strings and bytes differs between runs.
 IMPURE_BUILTINS = {"open", "print", "input", "hash", "id", "exec", "eval", "__import__", "globals"}
 
-# Private modules that `state` uses to start faster. Each use falls back to the public module.
-PRIVATE_IMPORTS = [("raftctl.net.unix_socket", "_socket"), ("raftctl.util.strict_json", "_json")]
 # Names with an underscore that the library reference documents.
 DOCUMENTED_NAMES = {"_asdict", "_current_frames", "_exit", "_field_defaults", "_fields", "_replace"}
 
@@ -186,13 +182,13 @@ def is_private(name):
     return name.startswith("_") and not name.endswith("_")
 
 
-def test_private_modules_are_imported_only_with_a_fallback():
+def test_private_modules_are_not_imported():
     assert [
         (module, name)
         for module in MODULES
         for name in imports(module)
         if any(map(is_private, name.split(".")))
-    ] == PRIVATE_IMPORTS
+    ] == []
 
 
 def test_private_names_of_the_standard_library_are_not_used():
