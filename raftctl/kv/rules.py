@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from raftctl.util.errors import UsageError
 
-# The keys of `once`, `lock` and `svcrestart`, and the one with the runs of the `follower` hook.
+# The keys of `once`, `lock` and `svcrestart`, the runs of the `follower` hook, and the database's primary.
 OWN_PREFIX = "raftctl/"
 _OWN_PREFIX_BYTES = OWN_PREFIX.encode()
 RESTART_LOCK_KEY = _OWN_PREFIX_BYTES + b"restart"
 FOLLOWER_KEY = _OWN_PREFIX_BYTES + b"follower"
+REPLICATION_KEY = _OWN_PREFIX_BYTES + b"replication"
 KEY_LIMIT = 1024
 VALUE_LIMIT = 256 * 1024
 
