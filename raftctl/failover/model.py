@@ -41,13 +41,17 @@ class Traits(NamedTuple):
     """Its stop waits for a `start` or `stop` hook that is in progress (P5.1)."""
     is_systemd_unit: bool = False
     """It is listed in `Report.units`. A reload may add or remove it at the end of that list."""
+    starts_in_emergency: bool = False
+    """`emergency start` starts it (P6.14). Otherwise that names it as skipped, and starts the rest."""
 
 
 # A kind that is not listed has the defaults.
 _TRAITS = {
     # Recovery removes it at every startup, and nothing depends on the order of the addresses.
-    Kind.VIP: Traits(expires_with_lease=True, is_killed_at_deadline=False, is_workload=False),
-    Kind.UNIT: Traits(is_systemd_unit=True),
+    Kind.VIP: Traits(
+        expires_with_lease=True, is_killed_at_deadline=False, is_workload=False, starts_in_emergency=True
+    ),
+    Kind.UNIT: Traits(is_systemd_unit=True, starts_in_emergency=True),
     # Killing the `follower` hook would leave running whatever it was about to stop.
     Kind.SCRIPT: Traits(is_killed_at_deadline=False, waits_for_hooks=True),
     Kind.COMMAND: Traits(is_workload=False, is_on_demand=True),

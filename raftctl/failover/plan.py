@@ -34,21 +34,23 @@ def plan_changes(
     """Return how to get from `running` to `wanted`, both in start order, without touching what they share.
 
     VIPs are independent of each other. Units change only at the end of their list, because a later unit may
-    depend on an earlier one, such as a mount. Any other workload, such as the hooks, can only be added, and
-    only if it is the whole workload. `lead` commands are not configured, so they are ignored.
+    depend on an earlier one, such as a mount. Any other kind of workload, such as the hooks, can only be
+    added, and only if it is the whole workload. A change to one kind defers nothing of another. `lead`
+    commands are not configured, so they are ignored.
 
     The units named in `retries` have already run in their places, so they may start again under later ones.
     """
     old_units, new_units = _after_common_prefix(_units(running), _units(wanted))
-    old_others = _other_workload(running)
-    new_others = _other_workload(wanted)
     deferred: list[Change] = []
     others = [each for each in new_units if each in old_units or each.name not in retries]
     displaced, _ = _after_common_prefix(old_units, others)
     if any(each in new_units for each in displaced):
         deferred += _defer(old_units, new_units)
-    if old_others != new_others and (old_others or _units(wanted)):
-        deferred += _defer(old_others, new_others)
+    kinds = dict.fromkeys(each.kind for each in _other_workload((*running, *wanted)))
+    for kind in kinds:
+        old, new = ([each for each in resources if each.kind is kind] for resources in (running, wanted))
+        if old != new and (old or _units(wanted) or len(kinds) > 1):
+            deferred += _defer(old, new)
     names = [change.name for change in deferred]
 
     def missing(resources: Sequence[Resource], others: Sequence[Resource]) -> tuple[Resource, ...]:

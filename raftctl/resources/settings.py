@@ -11,6 +11,9 @@ from raftctl.failover.watchdog_timing import timeout_s
 from raftctl.resources.process import GRACE_NS
 from raftctl.util.limits import LONGEST_TAKEOVER_DELAY
 
+# The name in `status` of whatever that hook starts.
+HOOK_SERVICE = "leader hook"
+
 
 def kill_after_ns(takeover_delay_ns: int) -> int:
     """Return the delay from lease expiry to SIGKILL, which must come before a successor starts (P6.4)."""
@@ -35,10 +38,19 @@ def configured_resources(node: NodeConfig) -> tuple[Resource, ...]:
     return tuple(resources)
 
 
+def _started(node: NodeConfig) -> list[Resource]:
+    # A `follower` hook alone starts nothing.
+    return [each for each in configured_resources(node) if each.start or each.kind is not Kind.SCRIPT]
+
+
 def has_workload(node: NodeConfig) -> bool:
-    """Return True if `node` starts more than VIPs when it leads. A `follower` hook alone starts nothing."""
-    workloads = (each for each in configured_resources(node) if each.traits.is_workload)
-    return any(each.start or each.kind is not Kind.SCRIPT for each in workloads)
+    """Return True if `node` starts more than VIPs when it leads."""
+    return any(each.traits.is_workload for each in _started(node))
+
+
+def start_order(node: NodeConfig) -> tuple[str, ...]:
+    """Return the names of all that `node` starts when it leads, as `status` shows them."""
+    return tuple(HOOK_SERVICE if each.kind is Kind.SCRIPT else each.name for each in _started(node))
 
 
 def service_names(node: NodeConfig) -> tuple[str, ...]:

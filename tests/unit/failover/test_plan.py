@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from support.future_kind import FutureKind
 
 from raftctl.failover.model import Kind, Resource
 from raftctl.failover.plan import plan_changes
 
-KINDS = {"v": Kind.VIP, "u": Kind.UNIT, "h": Kind.SCRIPT, "c": Kind.COMMAND}
+KINDS = {"v": Kind.VIP, "u": Kind.UNIT, "h": Kind.SCRIPT, "c": Kind.COMMAND, "x": FutureKind.FUTURE}
 
 
 def resources(names):
@@ -25,6 +26,11 @@ def resources(names):
         ("u1 h1", "u1 u2", "", "u2", "remove:h1"),
         ("u1", "u1 h1", "", "", "add:h1"),
         ("v1", "v1 h1", "", "h1", ""),
+        ("x1 u1 h1", "x1 u1 h2", "", "", "remove:h1 add:h2"),
+        ("x1 h1", "x2 h1", "", "", "remove:x1 add:x2"),
+        ("x1", "x1 h1", "", "", "add:h1"),
+        ("h1", "x1", "", "", "remove:h1 add:x1"),
+        ("v1", "v1 x1", "", "x1", ""),
     ],
 )
 def test_vips_and_the_last_units_change_in_place_and_the_rest_waits(running, wanted, stop, start, deferred):

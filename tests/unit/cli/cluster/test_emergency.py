@@ -21,7 +21,7 @@ from raftctl.cli.main import main
 from raftctl.cluster.hello import PEER, VERSION, ClusterState, Hello
 from raftctl.config import locate
 from raftctl.config.loader import default_node
-from raftctl.failover import units
+from raftctl.failover import model, units
 from raftctl.failover.model import Resource, Script, State
 from raftctl.net.probe import ProbeResult
 from raftctl.observe.report import CauseSummary, ResourceSummary, StateReply, StatusReply
@@ -167,6 +167,15 @@ def test_the_prompt_and_the_result_name_a_resource_of_a_type_that_is_not_started
     run("start")
     assert "skips volume" in capfd.readouterr().out
     assert (host.calls, host.running) == (["start db", "start web"], ("db", "web"))
+
+
+def test_a_type_with_the_trait_is_started_in_its_place(host, monkeypatch):
+    kind = model.Kind.HOOK  # the emergency's file cannot hold a `FutureKind`
+    monkeypatch.setitem(model._TRAITS, kind, model.Traits(starts_in_emergency=True))
+    resources = (Resource(kind, "volume"), *emergency.configured_resources(host.node))
+    monkeypatch.setattr(emergency, "configured_resources", lambda node: resources)
+    run("start")
+    assert host.calls == ["start volume", "start db", "start web"]
 
 
 def test_a_failed_start_is_undone_in_reverse_order(host):
