@@ -1,23 +1,20 @@
 """`raftctl help`: shows a command's usage, or a part of the manual.
 
-The manual pages ship with the program, so this works on hosts without man. `_render` supports only the
-mdoc(7) macros that they use; a test renders every topic.
+The Markdown sources of the manual ship with the program, so this works on hosts without man.
 """
 
 from __future__ import annotations
 
 import argparse
-import itertools
 import re
 import shutil
-import textwrap
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from raftctl.cli import output
+from raftctl.cli import markdown, output
 from raftctl.cli.commands import COMMANDS, build, require_command
 from raftctl.config.schema import KEYS
-from raftctl.util.errors import UsageError, require
+from raftctl.util.errors import UsageError
 from raftctl.util.exit_status import DONE
 from raftctl.util.installation import read_resource
 
@@ -28,19 +25,23 @@ class Guide(NamedTuple):
     summary: str
     page: str
     sections: tuple[str, ...] = ()
+    has_topics: bool = False  # each subsection of the page is a topic too
 
 
+# Every page has a row without sections.
 GUIDES = {
+    "commands": Guide("all commands, their options and exit statuses", "raftctl.1"),
     "config": Guide("the configuration file and its keys", "raftctl.json.5"),
     "hooks": Guide("scripts, health checks and systemd services", "raftctl-hooks.7"),
-    "failover": Guide("when and how resources move to another host", "raftctl-operations.7", ("FAILOVER",)),
+    "operations": Guide("installing, maintaining and repairing", "raftctl-operations.7", has_topics=True),
+    "failover": Guide("when and how resources move to another host", "raftctl-operations.7", ("Failover",)),
     "maintenance": Guide(
-        "rebooting a host, pausing failover, upgrading", "raftctl-operations.7", ("MAINTENANCE",)
+        "rebooting a host, pausing failover, upgrading", "raftctl-operations.7", ("Maintenance",)
     ),
     "membership": Guide(
-        "adding, removing and moving hosts", "raftctl-operations.7", ("MEMBERSHIP AND ADDRESSES",)
+        "adding, removing and moving hosts", "raftctl-operations.7", ("Membership and addresses",)
     ),
-    "monitoring": Guide("Nagios, Icinga and Prometheus", "raftctl-operations.7", ("MONITORING",)),
+    "monitoring": Guide("Nagios, Icinga and Prometheus", "raftctl-operations.7", ("Monitoring",)),
     "secret": Guide(
         "creating the secret, fixing a wrong key, turning on TLS",
         "raftctl-operations.7",
@@ -50,27 +51,17 @@ GUIDES = {
             "Add the first secret to a running cluster",
         ),
     ),
+    "examples": Guide("all example setups and migrations", "raftctl-recipes.7", has_topics=True),
+    "guarantees": Guide("what raftctl does and does not guarantee", "raftctl-guarantees.7"),
     "security": Guide("who can do what, and what is not protected", "raftctl-security.7"),
     "stability": Guide("stable interfaces, tested platforms and release notes", "raftctl-stability.7"),
+    "protocol": Guide("requests, replies, JSON fields and codes", "raftctl-protocol.7"),
     "python": Guide("the Python client", "raftctl.3"),
     "faq": Guide("frequently asked questions", "raftctl-faq.7"),
 }
-# Each subsection of these pages is a topic too.
-_TOPIC_PAGES = ("raftctl-operations.7", "raftctl-recipes.7")
 
 _MAX_WIDTH = 100
 _MENTIONS_LIMIT = 10
-# Inline macros → the text printed before and after the rest of the line.
-_INLINE = {
-    **dict.fromkeys(("Ar", "Cm", "Dv", "Em", "Ev", "Ic", "Li", "Nm", "No", "Pa", "Sx", "Sy"), ("", "")),
-    **dict.fromkeys(("Dq", "Ql", "Qq"), ('"', '"')),
-    "Fl": ("-", ""),
-    "Pq": ("(", ")"),
-    "Op": ("[", "]"),
-    "Ns": ("\b", ""),  # deletes the preceding space
-}
-_ESCAPES = {r"\-": "-", r"\(aq": "'", r"\(dq": '"', r"\e": "\\", r"\&": ""}
-_CLOSING = "[.,;:)?!]"
 
 
 def run(options: argparse.Namespace) -> int:
@@ -82,12 +73,13 @@ def run(options: argparse.Namespace) -> int:
         return DONE
     parts = [f"{title}\n\n{_render(source)}" for title, source in matches.items()]
     command = query.partition(" ")[0]
+    guide = GUIDES.get(query) or _find_page(query)
     if not query:
         parts = [build(None)[0].help_text()]
-    elif query == "topics":
+    elif query in ("topics", "topic"):
         parts = [_list_topics()]
-    elif query in GUIDES:
-        parts = [_render(_guide_source(GUIDES[query]))]
+    elif guide:
+        parts = [_render(_guide_source(guide))]
     elif command in COMMANDS and (query == command or not matches):  # "hook", but also "hook rerun"
         parts.insert(0, build(command)[1].help_text())
     elif not matches:
@@ -103,9 +95,25 @@ def run(options: argparse.Namespace) -> int:
 
 
 def topics() -> dict[str, str]:
-    """Return title → mdoc source for all topics except the guides."""
-    source = "".join(map(_read_page, _TOPIC_PAGES))
-    return dict(re.findall(r"^\.Ss (.+)\n((?:(?!\.S[hs] ).*\n)*)", source, re.MULTILINE))
+    """Return title → Markdown for all topics except the guides."""
+    pages = [_read_page(guide.page) for guide in GUIDES.values() if guide.has_topics]
+    return {title: body for page in pages for level, title, body in sections(page) if level == "###"}
+
+
+def sections(page: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the level (such as "##"), title and Markdown of each section, including its subsections."""
+    headings = [block for block in markdown.BLOCK.finditer(page) if block["heading"]]
+    for number, heading in enumerate(headings, 1):
+        ends = (later.start() for later in headings[number:] if later["level"] <= heading["level"])
+        yield heading["level"], markdown.plain(heading["heading"]), page[heading.end() : next(ends, None)]
+
+
+def _find_page(query: str) -> Guide | None:
+    """Return the page that `query` names, as in "raftctl-hooks", "raftctl-hooks.7" or "raftctl-hooks(7)"."""
+    for page in (guide.page for guide in GUIDES.values()):
+        if query != "raftctl" and query in (page, page[:-2], f"{page[:-2]}({page[-1]})"):
+            return Guide("", page)
+    return None
 
 
 def _find_topics(query: str) -> dict[str, str]:
@@ -125,9 +133,9 @@ def _find_mentions(query: str) -> list[str]:
     Those that have them as a phrase come first, and then those in which they are most frequent.
     """
     words = _split_words(query)
-    sources = {**topics(), **{name: _guide_source(guide) for name, guide in GUIDES.items()}}
+    guides = {name: _guide_source(guide) for name, guide in GUIDES.items() if not guide.has_topics}
     scores = {}
-    for name, source in sources.items():
+    for name, source in {**topics(), **guides}.items():
         text = _split_words(_render(source))
         if words and set(words) <= set(text):
             has_phrase = f" {' '.join(words)} " in f" {' '.join(text)} "
@@ -163,112 +171,24 @@ def _list_topics() -> str:
 
 
 def _read_page(name: str) -> str:
-    return read_resource(f"man/{name}").decode()
+    return read_resource(f"man/{name}.md").decode()
 
 
 def _guide_source(guide: Guide) -> str:
     page = _read_page(guide.page)
-    if not guide.sections:
-        return page[page.index(".Sh DESCRIPTION\n") :]
-    # A section extends to the next section, and a subsection to the next heading of either kind.
-    patterns = (
-        rf"^\.Sh {title}\n(?:(?!\.Sh ).*\n)*|^\.Ss {title}\n(?:(?!\.S[hs] ).*\n)*"
-        for title in map(re.escape, guide.sections)
-    )
-    return "".join(re.findall(pattern, page, re.MULTILINE)[0] for pattern in patterns)
+    found = {title: f"{level} {title}{body}" for level, title, body in sections(page)}
+    return "".join(found[title] for title in guide.sections) or page
 
 
 def _example(matches: dict[str, str]) -> str:
     if len(matches) != 1:
         raise UsageError("--example needs a topic; for a list, run: raftctl help topics")
     ((title, source),) = matches.items()
-    blocks = re.findall(r"^\.Bd -literal.*\n((?:(?!\.Ed).*\n)*)", source, re.MULTILINE)
+    blocks = [block for block in markdown.BLOCK.finditer(source) if "example" in (block["info"] or "")]
     if not blocks:
         raise UsageError(f'"{title}" has no example')
-    return _unescape("".join(blocks))
+    return "".join(map(markdown.code, blocks))
 
 
 def _render(source: str) -> str:
-    """Return the text of a topic, wrapped for this terminal; examples are indented and never wrapped."""
-    width = min(shutil.get_terminal_size().columns, _MAX_WIDTH)
-    blocks: list[str] = []
-    # The parts alternate: text, example, text, and so on.
-    parts = re.split(r"^\.Bd .*\n((?:.*\n)*?)\.Ed\n", source, flags=re.MULTILINE)
-    for text, example in itertools.zip_longest(parts[::2], parts[1::2]):
-        blocks += _paragraphs(text, width)
-        if example:
-            blocks.append(textwrap.indent(_unescape(example.rstrip("\n")), "    "))
-    return "\n\n".join(blocks) + "\n"
-
-
-def _paragraphs(source: str, width: int) -> Iterator[str]:
-    # The rows of a table, whose cells are separated by Ta, are the body of its Bl.
-    # Consecutive Dl lines form one display, so they are all the argument of the first.
-    pattern = r"^\.(Sh|Ss|Pp|Bl|It(?!.* Ta )|El|Dl)\b((?<=Dl).*(?:\n\.Dl .*)*|.*)\n"
-    first, *rest = re.split(pattern, source, flags=re.MULTILINE)
-    indent = ""
-    for macro, argument, body in [("Pp", "", first), *zip(rest[::3], rest[1::3], rest[2::3])]:
-        if macro == "Bl" and "-column" in argument:
-            yield _table(body)
-            continue
-        if macro in ("Sh", "Ss"):
-            yield _unescape(argument.strip())
-        elif macro == "Dl":
-            yield "\n".join(f"    {_unescape(line.strip())}" for line in argument.split("\n.Dl "))
-        elif macro in ("It", "El"):
-            indent = "  " if macro == "It" else ""
-        tag = _join([f".No{argument}"]) if macro == "It" else ""
-        text = textwrap.fill(
-            _join(body.splitlines()),
-            width,
-            initial_indent="- " if macro == "It" and not tag else indent,
-            subsequent_indent=indent,
-            break_long_words=False,
-            break_on_hyphens=False,
-        )
-        if tag or text:
-            yield "\n".join(filter(None, (tag, text)))
-
-
-def _table(source: str) -> str:
-    rows = [
-        [_join([f".No {cell}"]) for cell in line.removeprefix(".It ").split(" Ta ")]
-        for line in source.splitlines()
-    ]
-    return textwrap.indent("\n".join(output.columns(rows)), "    ")
-
-
-def _join(lines: list[str]) -> str:
-    """Return text lines and inline macro lines as one line of plain text."""
-    text = " ".join(" ".join(map(_expand_line, lines)).split())
-    # mdoc writes closing punctuation after a macro as a separate word; join it to the previous one.
-    return _unescape(re.sub(rf" ?[\b]| (?={_CLOSING}(?: |$))", "", text))
-
-
-def _expand_line(line: str) -> str:
-    if not line.startswith("."):
-        return line
-    tokens = re.findall(r'"[^"]*"|\S+', line[1:])
-    require(tokens[0] in (*_INLINE, "Xr"), "unsupported mdoc macro", tokens[0])
-    end = len(tokens)
-    while re.fullmatch(_CLOSING, tokens[end - 1]):
-        end -= 1
-    return " ".join([_expand(tokens[:end]), *tokens[end:]])
-
-
-def _expand(tokens: list[str]) -> str:
-    if not tokens:
-        return ""
-    first, *rest = tokens
-    if tokens == ["Nm"]:
-        return "raftctl"
-    if first == "Xr":
-        return _expand([f"{rest[0]}({rest[1]})", *rest[2:]])
-    if first in _INLINE:
-        before, after = _INLINE[first]
-        return before + _expand(rest) + after
-    return " ".join([first.strip('"'), _expand(rest)]).rstrip()
-
-
-def _unescape(text: str) -> str:
-    return re.sub(r"\\(?:\(..|.)", lambda found: _ESCAPES[found.group()], text)
+    return markdown.render(source, min(shutil.get_terminal_size().columns, _MAX_WIDTH))

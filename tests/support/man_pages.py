@@ -3,27 +3,25 @@
 import json
 import re
 
+from raftctl.cli import markdown
 from support.paths import TOP
+
+PAGES = sorted(path.stem for path in TOP.glob("man/*.[1-9].md"))
 
 
 def page(name):
-    """Return the mdoc source of a page in `man/`, such as "raftctl.1"."""
-    return (TOP / "man" / name).read_text(encoding="utf-8")
+    """Return the Markdown of a page in `man/`, such as "raftctl.1"."""
+    return (TOP / "man" / f"{name}.md").read_text(encoding="utf-8")
 
 
-def literals(source):
-    """Return the unescaped text of each `.Bd -literal` block in `source`."""
-    blocks = re.findall(r"^\.Bd -literal.*?\n(.*?)^\.Ed$", source, re.MULTILINE | re.DOTALL)
-    return [_unescape(text) for text in blocks]
-
-
-def _unescape(text):
-    text = text.replace(r"\&", "")
-    return text.replace(r"\-", "-").replace(r"\(aq", "'").replace(r"\(dq", '"').replace(r"\e", "\\")
+def literals(source, unless=None):
+    """Return the text of each code block in `source`, except those whose fence has the word `unless`."""
+    blocks = (block for block in markdown.BLOCK.finditer(source) if block["code"])
+    return [markdown.code(block) for block in blocks if unless not in block["info"].split()]
 
 
 def example(name, marker):
-    """Return the only example in a page that contains `marker`."""
+    """Return the only code block in a page that contains `marker`."""
     (text,) = (text for text in literals(page(name)) if marker in text)
     return text
 
@@ -35,17 +33,16 @@ def steps(name, marker):
 
 
 def display(name, marker, unless=None):
-    """Return the only one-line example (`.Dl`) in a page that contains `marker`, but not `unless`."""
-    lines = re.findall(r"^\.Dl (.*)", page(name), re.MULTILINE)
+    """Like `display_block`, but return the only line that contains `marker`, and not `unless`."""
+    lines = "".join(literals(page(name), unless="example")).splitlines()
     (text,) = (text for text in lines if marker in text and not (unless and unless in text))
-    return _unescape(text)
+    return text
 
 
 def display_block(name, marker):
-    """Return the only series of consecutive `.Dl` lines in a page that contains `marker`."""
-    blocks = re.findall(r"(?:^\.Dl .*\n)+", page(name), re.MULTILINE)
-    (text,) = (text for text in blocks if marker in text)
-    return _unescape(text.replace(".Dl ", ""))
+    """Like `example`, but ignore the blocks that `raftctl help --example` prints."""
+    (text,) = (text for text in literals(page(name), unless="example") if marker in text)
+    return text
 
 
 def documented_monitors():

@@ -54,7 +54,9 @@ if __name__ == "__main__":
     sys.exit(main())
 '''
 
-_PACKED = re.compile(r"(raftctl/(\w+/)*\w+\.py|LICENSE|units/\w[\w@.-]*\.service|man/\w[\w.-]*\.[1-9])\Z")
+_PACKED = re.compile(
+    r"(raftctl/(\w+/)*\w+\.py|LICENSE|units/\w[\w@.-]*\.service|man/\w[\w.-]*\.[1-9](\.md)?)\Z"
+)
 RECIPE_FILE = re.compile(r"units/recipes/([a-z-]+)/(\w[\w@.-]*)\Z")
 _RESOURCE = re.compile("raftctl/(?=(units|man)/)")
 _NEEDED = ("raftctl/__init__.py", "raftctl/cli/main.py", "units/raftctl.service", "LICENSE")

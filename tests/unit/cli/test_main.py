@@ -147,7 +147,7 @@ def test_version_is_the_bare_number(capfd, arguments):
         (["stop", "-help", "-c", "/nowhere"], '"stop" is not a command; run: systemctl stop raftctl'),
         (["nodee"], '"nodee" is not a command; see: raftctl help'),
         (["help", "xyzzy"], '"xyzzy" is not a command; see: raftctl help topics'),
-        (["help", "topic"], '"topic" is not a command; did you mean "topics"?'),
+        (["help", "topcs"], '"topcs" is not a command; did you mean "topics"?'),
         (["set", "k", "v"], '"set" is not a command; did you mean "put"?'),
         (["failover"], '"failover" is not a command; did you mean "transfer"?'),
         (["move", "h2"], '"move" is not a command; did you mean "transfer"?'),

@@ -3,8 +3,7 @@
 import re
 
 import pytest
-from support.man_pages import literals, page
-from support.paths import TOP
+from support.man_pages import PAGES, literals, page
 
 from raftctl.cli import manual
 from raftctl.cli.commands import VISIBLE_COMMANDS
@@ -72,7 +71,7 @@ def test_mentions_need_every_word_and_rank_by_phrase_then_frequency(capfd, monke
         "Partial": "Red.\n",
         "Rare": "A fox that is not at all red.\n",
         "Frequent": "Fox, red.\n",
-        "Phrase": "Here is a very long sentence about a\n.Em red\nfox.\n",
+        "Phrase": "Here is a very long sentence about a\n*red*\nfox.\n",
     }
     monkeypatch.setattr(manual, "topics", lambda: texts)
     assert mentions(capfd, "Red", "fox") == ["Phrase", "Frequent", "Rare"]
@@ -85,7 +84,7 @@ def test_a_common_word_lists_only_ten_topics(capfd):
     assert "more; add a word" in last
 
 
-@pytest.mark.parametrize("word", ["xyzzy", "???", "Xr"])
+@pytest.mark.parametrize("word", ["xyzzy", "???", "jsonc"])
 def test_nonsense_and_markup_list_nothing(capfd, word):
     assert main(["help", word]) == 2
     assert capfd.readouterr().out == ""
@@ -108,12 +107,29 @@ def test_every_listed_title_is_accepted(capfd, split):
 def test_a_guide_is_rendered_without_markup(capfd, name):
     text = explained(capfd, name)
     assert text.count("\n") > 20
-    assert not re.search(r"^\.[A-Z][a-z]\b|\b(Ar|Cm|Ns|Xr)\b|[\b]", text, re.MULTILINE)
+    assert not re.search(r"^#|```|\]\(|\*\*\w|^ {0,3}\S.*\\$|\|---", text, re.MULTILINE)
 
 
-def test_nested_macros_and_tagged_lists_are_rendered():
-    source = ".Bl -tag\n.It Cm address\n.Ql tcp:// Ns Ar host ,\n.Pq see Xr raftctl 1 .\n.El\n"
-    assert manual._render(source) == 'address\n  "tcp://host", (see raftctl(1)).\n'
+@pytest.mark.parametrize("name", PAGES)
+def test_every_page_is_a_guide_and_is_also_found_by_its_name(capfd, name):
+    (guide,) = (key for key, guide in manual.GUIDES.items() if guide.page == name and not guide.sections)
+    text = explained(capfd, guide)
+    reference = f"{name[:-2]}({name[-1]})"
+    assert text.startswith(f"{reference}: ")
+    assert explained(capfd, name) == explained(capfd, reference) == text
+    assert name[:-2] == "raftctl" or explained(capfd, name[:-2]) == text
+    lines = set(map(str.strip, text.splitlines()))
+    assert [line for line in "".join(literals(page(name))).splitlines() if line.strip() not in lines] == []
+
+
+def test_a_comment_in_a_code_block_is_not_a_heading():
+    source = "## A\n\n### B\n\n```sh\n## one\n```\n\n## C\n"
+    assert [title for _, title, _ in manual.sections(source)] == ["A", "B", "C"]
+
+
+def test_terms_and_links_are_rendered():
+    source = "- `address`\\\n  **A `*`**; see [Files](raftctl.1.md#files) in\n  [raftctl(1)](raftctl.1.md).\n"
+    assert manual._render(source) == 'address\n  A `*`; see "Files" in raftctl(1).\n'
 
 
 def test_the_first_word_of_a_topic_finds_it(capfd, monkeypatch):
@@ -127,7 +143,7 @@ def test_the_first_word_of_a_topic_finds_it(capfd, monkeypatch):
 
 
 def test_a_topic_has_its_title_text_and_indented_commands(capfd, monkeypatch):
-    source = "On any host:\n.Dl raftctl remove h4\n.Pp\nSee\n.Xr raftctl 1 .\n"
+    source = "On any host:\n\n```sh\nraftctl remove h4\n```\n\nSee [raftctl(1)](raftctl.1.md).\n"
     monkeypatch.setattr(manual, "topics", lambda: {"Shrink the cluster": source})
     assert explained(capfd, "shrink") == (
         "Shrink the cluster\n\nOn any host:\n\n    raftctl remove h4\n\nSee raftctl(1).\n"
@@ -135,8 +151,8 @@ def test_a_topic_has_its_title_text_and_indented_commands(capfd, monkeypatch):
 
 
 def test_help_references_in_the_manual_resolve(capfd):
-    source = "".join(page(path.name) for path in TOP.glob("man/*.[1-9]"))
-    for topic in set(re.findall(r"Ic raftctl help ([a-z][a-z_ ]*)", source)):
+    source = " ".join("".join(map(page, PAGES)).split())
+    for topic in set(re.findall(r"`raftctl help ([a-z][a-z_ ]*)", source)):
         assert explained(capfd, *topic.split())
 
 
@@ -172,9 +188,9 @@ def test_the_topic_that_a_warning_names_covers_its_subject(capfd, topic, subject
 
 
 def test_recipes_are_listed_by_their_titles(capfd):
-    source = page("raftctl-recipes.7").split(".Sh MIGRATING")[0]
-    recipes = re.findall(r"^\.Ss (.+)", source, re.MULTILINE)
-    words = re.findall(r"^- (\w+):", explained(capfd, "recipes"), re.MULTILINE)
+    source = page("raftctl-recipes.7").split("\n## Migrating")[0]
+    recipes = re.findall(r"^### (.+)", source, re.MULTILINE)
+    words = re.findall(r"^- `?(\w+)`?:", explained(capfd, "recipes"), re.MULTILINE)
     assert words == [title.split()[0].lower() for title in recipes[1:]]
     for word, title in zip(words, recipes[1:]):
         assert explained(capfd, word).startswith(f"{title}\n\n")
@@ -186,17 +202,28 @@ def test_the_redis_password_is_not_derived_from_the_cluster_secret(capfd):
 
 
 def test_a_table_has_aligned_columns():
-    source = ".Bl -column x\n.It Sy name Ta Sy meaning\n.It Ev A Ta see Xr raftctl 1\n.El\n"
+    source = "| name | meaning |\n|---|---|\n| `A` | see [raftctl(1)](raftctl.1.md) |\n"
     assert manual._render(source) == "    name  meaning\n    A     see raftctl(1)\n"
 
 
-def test_consecutive_commands_form_one_display():
-    source = "Run:\n.Dl one &&\n.Dl two\nThen:\n.Pp\n.Dl three\n"
-    assert manual._render(source) == "Run:\n\n    one &&\n    two\n\nThen:\n\n    three\n"
+def test_a_table_wraps_its_last_column():
+    source = f"| a | b |\n|---|---|\n| 1 \\| 2 | {'x' * 40} {'y' * 40} |\n"
+    assert manual._render(source) == f"    a      b\n    1 | 2  {'x' * 40}\n             {'y' * 40}\n"
+
+
+def test_a_table_that_is_too_wide_becomes_a_list():
+    source = f"| If | Then |\n|---|---|\n| {'x' * 50} | {'y' * 50} |\n"
+    assert manual._render(source) == f"If: {'x' * 50}\n  Then: {'y' * 50}\n"
+
+
+def test_code_is_never_wrapped(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "10")
+    source = "Run this command:\n\n```sh\none && *two* three\n```\n"
+    assert manual._render(source) == "Run this\ncommand:\n\n    one && *two* three\n"
 
 
 def test_a_list_has_its_bullets():
-    source = "First:\n.Bl -bullet\n.It\nStop\n.Pa h1 .\n.It\nWait.\n.El\nThen go.\n"
+    source = "First:\n\n- Stop\n  h1.\n- Wait.\n\nThen go.\n"
     assert manual._render(source) == "First:\n\n- Stop h1.\n\n- Wait.\n\nThen go.\n"
 
 

@@ -2,18 +2,18 @@
 
 import json
 import re
-import shutil
 import subprocess
 import sys
 
 import pytest
 from support.cluster import raftctl
 from support.keys import write_secret
-from support.man_pages import literals, page
+from support.man_pages import PAGES, literals, page
 from support.paths import TOP
 from support.readme import Section
 
 from raftctl.actions import ACTIONS, Trait, has_trait
+from raftctl.cli import manual, markdown
 from raftctl.cli.commands import CONFIG, NODE, VISIBLE_COMMANDS
 from raftctl.config import reloading
 from raftctl.config.loader import load
@@ -31,19 +31,6 @@ from raftctl.util import codec
 from raftctl.util.error_codes import ERROR_CODES
 
 README = (TOP / "README.md").read_text(encoding="utf-8")
-PAGES = (
-    "raftctl.1",
-    "raftctl.3",
-    "raftctl.json.5",
-    "raftctl-guarantees.7",
-    "raftctl-hooks.7",
-    "raftctl-operations.7",
-    "raftctl-protocol.7",
-    "raftctl-recipes.7",
-    "raftctl-faq.7",
-    "raftctl-security.7",
-    "raftctl-stability.7",
-)
 MAX_LINE_LENGTH = 110
 MAX_README_WORDS = 1700
 TIMEOUT_S = 60
@@ -51,34 +38,46 @@ TIMEOUT_S = 60
 
 def section(name, title):
     """Return the source of a page's subsection, or of a section including its subsections."""
-    found = re.search(rf"^\.(Sh|Ss) {title}\n(.*?)(?=^\.(?:Sh|\1) |\Z)", page(name), re.MULTILINE | re.DOTALL)
-    assert found, f"{name} has no section {title}"
-    return found.group(2)
+    (source,) = (source for _, found, source in manual.sections(page(name)) if found == title)
+    return source
 
 
-def items(source, macro):
-    """Return the text of each list item `.It MACRO text`."""
-    return [text.strip('"') for text in re.findall(rf"^\.It {macro} (.+)$", source, re.MULTILINE)]
+def terms(source):
+    """Return the term of each list item that has one, without its markup."""
+    return [markdown.plain(block["term"]) for block in markdown.BLOCK.finditer(source) if block["term"]]
 
 
-def marked(source, macro):
-    """Return the names that appear in running text as `.MACRO name`."""
-    return set(re.findall(rf"^\.{macro} ([\w ]+?)(?: [,.;])?$", source, re.MULTILINE))
+def marked(source):
+    """Return the names that appear as inline code."""
+    spans = markdown.SPAN.finditer(re.sub(r"(?s)```.*?```", "", source))
+    return {" ".join(span["code"].split()) for span in spans if span["code"]}
+
+
+def paragraph_after(marker, source):
+    return re.search(r"\s".join(marker.split()) + r"(.*?)\n\n", source, re.DOTALL)[1]
+
+
+def table_rows(source):
+    """Return the cells of the only table in `source`, without the header."""
+    (table,) = (block["table"] for block in markdown.BLOCK.finditer(source) if block["table"])
+    return [tuple(map(markdown.plain, row)) for row in markdown.rows(table)[1:]]
 
 
 def command_entries(source):
     """Return command name → the source of all its entries, in order of appearance."""
     entries = {}
-    for entry in re.split(r"^\.It(?: | Xo\n\.)Ic ", source, flags=re.MULTILINE)[1:]:
-        name = entry.split()[0]
-        entries[name] = entries.get(name, "") + entry.split("\n.Ss ")[0]
+    for name, entry in re.findall(r"^- `([a-z-]+)(.*\\\n(?:(?: .*)?\n)*)", source, re.MULTILINE):
+        entries[name] = entries.get(name, "") + f"`{name}{entry}"
     return entries
 
 
 def options_in(source):
-    """Return the options that `source` mentions, such as "-v" and "--verbose" for `Fl v | -verbose`."""
-    runs = re.findall(r"\bFl ([\w-]+(?: [,|] -[\w-]+)*)", source)
-    return {f"-{option}" for run in runs for option in re.findall(r"[\w-]+", run)}
+    """Return the options in the terms of `source`, and those that its text mentions on their own."""
+    texts = [
+        *re.findall(r"(.*)\\$", source, re.MULTILINE),
+        *(code for code in marked(source) if code[0] == "-"),
+    ]
+    return set(re.findall(r"(?<![\w-])--?\w[\w-]*", " ".join(texts)))
 
 
 def load_text(text, directory):
@@ -92,7 +91,7 @@ def load_text(text, directory):
     )
 
 
-def example_configurations(title="EXAMPLES"):
+def example_configurations(title="Examples"):
     return [text for text in literals(section("raftctl.json.5", title)) if text.startswith("{")]
 
 
@@ -103,35 +102,35 @@ def test_commands_are_grouped_and_ordered_as_in_help():
     expected = {}
     for name, command in VISIBLE_COMMANDS.items():
         expected.setdefault(command.group.value, []).append(name)
-    _, *parts = re.split(r"^\.Ss (.+)\n", section("raftctl.1", "COMMANDS"), flags=re.MULTILINE)
+    _, *parts = re.split(r"^### (.+)\n", section("raftctl.1", "Commands"), flags=re.MULTILINE)
     groups = [(title.lower(), list(command_entries(body))) for title, body in zip(parts[::2], parts[1::2])]
     assert groups == list(expected.items())
 
 
 @pytest.mark.parametrize("name", list(VISIBLE_COMMANDS))
 def test_command_options_and_arguments_are_documented(name):
-    entry = command_entries(section("raftctl.1", "COMMANDS"))[name]
+    entry = command_entries(section("raftctl.1", "Commands"))[name]
     options = set()
     for flags, settings in VISIBLE_COMMANDS[name].arguments:
         if flags[0].startswith("-"):
             options.update(flags)
-        elif not all(f"Cm {choice}" in entry for choice in settings.get("choices", [None])):
-            assert re.search(rf"\bAr (?:\w+ )*{flags[0]}\b", entry)
+        elif not all(re.search(rf"`[\w ]*\b{choice}\b", entry) for choice in settings.get("choices", [None])):
+            assert re.search(rf"\b{flags[0].upper()}\b", entry)
     assert options_in(entry) == options
 
 
 def test_help_and_the_manual_promise_no_more_than_the_readme():
-    for text in README, raftctl("--help").stdout.decode(), section("raftctl.1", "NAME"):
+    for text in README, raftctl("--help").stdout.decode(), page("raftctl.1").splitlines()[0]:
         assert "on one host" in text and "exactly one host" not in text
 
 
 def test_global_options_are_documented():
-    assert {*CONFIG[0], *NODE[0], "-v", "--version"} <= options_in(section("raftctl.1", "OPTIONS"))
+    assert {*CONFIG[0], *NODE[0], "-v", "--version"} <= options_in(section("raftctl.1", "Options"))
 
 
 def test_history_events_are_documented():
-    entry = command_entries(section("raftctl.1", "COMMANDS"))["history"]
-    documented = {name for item in items(entry, "Li") for name in item.split(" , ")}
+    entry = command_entries(section("raftctl.1", "Commands"))["history"]
+    documented = {name for term in terms(entry) if term[0] != "-" for name in term.split(", ")}
     assert documented == {event.value for event in HistoryEvent}
 
 
@@ -139,7 +138,7 @@ def test_history_events_are_documented():
 
 
 def test_configuration_keys_are_documented():
-    assert sorted(items(section("raftctl.json.5", "KEYS"), "Cm")) == sorted(key.name for key in KEYS)
+    assert sorted(terms(section("raftctl.json.5", "Keys"))) == sorted(key.name for key in KEYS)
 
 
 @pytest.mark.parametrize(
@@ -150,22 +149,22 @@ def test_configuration_keys_are_documented():
     ],
 )
 def test_key_scopes_are_documented(scope, marker):
-    paragraph = section("raftctl.json.5", "CLUSTER FILES").split(marker)[1].split("\n.Pp\n")[0]
-    assert marked(paragraph, "Cm") == {key.name for key in KEYS if key.scope is scope} - {"nodes"}
+    paragraph = paragraph_after(marker, section("raftctl.json.5", "Cluster files"))
+    assert marked(paragraph) == {key.name for key in KEYS if key.scope is scope} - {"nodes"}
 
 
 def test_reloadable_keys_are_documented():
-    paragraph = section("raftctl.json.5", "APPLYING CHANGES").split("\n.Pp\n")[0]
-    assert marked(paragraph, "Cm") == set(reloading.AT_RELOAD.values())
+    paragraph = paragraph_after("uses a reload for", section("raftctl.json.5", "Applying changes"))
+    assert marked(paragraph) == set(reloading.AT_RELOAD.values())
 
 
 def test_event_names_and_keys_are_documented():
-    source = section("raftctl.json.5", "EVENTS")
-    assert items(source, "Cm") == ["run", "timeout", "retry", "required"]
-    assert {*event_names.EVENTS, *event_names.LEGACY_NAMES} <= marked(source, "Cm")
+    source = section("raftctl.json.5", "Events")
+    assert terms(source) == ["run", "timeout", "retry", "required"]
+    assert {*event_names.EVENTS, *event_names.LEGACY_NAMES} <= marked(source)
 
 
-@pytest.mark.parametrize("title", ["DESCRIPTION", "EXAMPLES"])
+@pytest.mark.parametrize("title", ["Description", "Examples"])
 def test_example_configurations_load(tmp_path, title):
     write_secret(tmp_path / "secret")
     assert example_configurations(title)
@@ -185,7 +184,8 @@ def test_nodes_of_example_cluster_file_also_load_alone(tmp_path):
 
 
 def test_actions_are_documented():
-    assert sorted(items(page("raftctl-protocol.7"), "Ic")) == sorted(ACTIONS)
+    source = section("raftctl-protocol.7", "Supported actions")
+    assert sorted(re.findall(r"^- `(\w+)`\\$", source, re.MULTILINE)) == sorted(ACTIONS)
 
 
 @pytest.mark.parametrize(
@@ -197,27 +197,31 @@ def test_actions_are_documented():
 )
 def test_public_actions_are_documented(name, title):
     public = {action for action in ACTIONS if has_trait(action, Trait.PUBLIC)}
-    assert marked(section(name, title), "Ic") & set(ACTIONS) == public
+    assert marked(section(name, title)) & set(ACTIONS) == public
 
 
 def test_error_codes_are_documented_with_their_exit_statuses():
-    source = section("raftctl-protocol.7", "ERROR CODES")
-    documented = dict(item.split(" Pq ") for item in items(source, "Cm"))
+    source = section("raftctl-protocol.7", "Error codes")
+    documented = dict(term.rstrip(")").split(" (") for term in terms(source))
     assert documented == {name: str(status) for name, (status, _) in ERROR_CODES.items()}
 
 
 def test_reason_codes_are_documented():
-    assert marked(section("raftctl-protocol.7", "Reason codes"), "Li") == {reason.value for reason in Reason}
+    assert marked(section("raftctl-protocol.7", "Reason codes")) == {reason.value for reason in Reason}
 
 
 def test_documented_problem_codes_exist():
-    assert marked(section("raftctl-protocol.7", "Problem codes"), "Li") <= set(map(codec.encode, ProblemCode))
+    documented = marked(section("raftctl-protocol.7", "Problem codes")) - {
+        "doctor",
+        "raftctl/observe/problems.py",
+    }
+    assert documented <= set(map(codec.encode, ProblemCode))
 
 
 def test_critical_problem_codes_are_documented():
-    listed = section("raftctl-protocol.7", "Problem codes").split("\n.El\n")[0].split("\n.Bl ")[1]
+    listed = "".join(re.findall(r"^  .*\n", section("raftctl-protocol.7", "Problem codes"), re.MULTILINE))
     critical = {codec.encode(code) for code in ProblemCode if code.severity is Severity.CRITICAL}
-    assert marked(listed, "Li") == critical
+    assert marked(listed) == critical
 
 
 def test_protocol_limits_are_documented():
@@ -227,12 +231,12 @@ def test_protocol_limits_are_documented():
 
 
 def test_hook_events_variables_and_fields_are_documented():
-    assert tuple(items(section("raftctl-hooks.7", "EVENTS"), "Cm")) == event_names.EVENTS
-    source = section("raftctl-hooks.7", "ENVIRONMENT")
-    rows = re.findall(r"^\.It Ev (\w+) Ta Li (\w+) Ta ", source, re.MULTILINE)
+    assert tuple(terms(section("raftctl-hooks.7", "Events"))) == event_names.EVENTS
+    source = section("raftctl-hooks.7", "Environment")
+    rows = table_rows(source)
     hook_input = environment.hook_input("leader", "tcp://h1:8089", None, Facts())
-    assert [variable for variable, _ in rows] == list(environment.hook_environment({}, hook_input))
-    assert [field for _, field in rows] == list(codec.encode(hook_input))
+    assert [variable for variable, _, _ in rows] == list(environment.hook_environment({}, hook_input))
+    assert [field for _, field, _ in rows] == list(codec.encode(hook_input))
 
 
 # --- README.md
@@ -270,42 +274,7 @@ def test_readme_refers_only_to_existing_files():
 # --- formatting
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_page_passes_mandoc_lint(name):
-    mandoc = shutil.which("mandoc")
-    if mandoc is None:
-        pytest.skip("mandoc is not installed; on Debian: apt-get install mandoc")
-    command = [mandoc, "-T", "lint", str(TOP / "man" / name)]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    # These two messages depend on which pages are installed on this host.
-    messages = [
-        line
-        for line in (result.stdout + result.stderr).splitlines()
-        if "referenced manual not found" not in line and "outdated mandoc.db" not in line
-    ]
-    assert messages == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", PAGES)
-def test_groff_renders_page_without_warnings(name):
-    """Most systems use groff, which treats more words as macros than mandoc does and then drops text."""
-    groff = shutil.which("groff")
-    if groff is None:
-        pytest.skip("groff is not installed; on Debian: apt-get install groff-base")
-    command = [groff, "-mdoc", "-ww", "-z", str(TOP / "man" / name)]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert (result.returncode, result.stdout + result.stderr) == (0, "")
-
-
-def test_every_page_refers_to_all_others():
-    assert sorted(path.name for path in TOP.glob("man/*.[1-9]")) == sorted(PAGES)
-    for name in PAGES:
-        others = {tuple(other.rsplit(".", 1)) for other in PAGES if other != name}
-        assert set(re.findall(r"^\.Xr (\S+) ([1-9])", section(name, "SEE ALSO"), re.MULTILINE)) == others
-
-
-@pytest.mark.parametrize("name", ["README.md", *(f"man/{name}" for name in PAGES)])
+@pytest.mark.parametrize("name", ["README.md", *(f"man/{name}.md" for name in PAGES)])
 def test_lines_are_not_too_long(name):
     lines = (TOP / name).read_text(encoding="utf-8").splitlines()
     assert [number for number, text in enumerate(lines, 1) if len(text) > MAX_LINE_LENGTH] == []
@@ -325,7 +294,7 @@ def test_the_manual_lists_the_packages_that_the_lab_tests():
     command = [sys.executable, str(TOP / "tests/lab/services"), "--list"]
     tested = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=True).stdout
     source = section("raftctl-recipes.7", "Tested packages and their units")
-    listed = re.findall(r"^\.It (\S+) Ta Li (\S+)$", source, re.MULTILINE)
+    listed = table_rows(source)
     assert listed and listed == [tuple(line.split()) for line in tested.splitlines()]
 
 
@@ -343,7 +312,7 @@ def test_no_example_in_help_names_a_file_that_another_user_can_create(name):
     assert [example for example in VISIBLE_COMMANDS[name].examples if "/tmp/" in example] == []
 
 
-@pytest.mark.parametrize("name", ["README.md", *(f"man/{name}" for name in PAGES)])
+@pytest.mark.parametrize("name", ["README.md", *(f"man/{name}.md" for name in PAGES)])
 def test_curl_reports_its_errors_in_every_example(name):
-    options = re.findall(r"curl \\?-(\w+)", (TOP / name).read_text(encoding="utf-8"))
+    options = re.findall(r"curl -(\w+)", (TOP / name).read_text(encoding="utf-8"))
     assert [each for each in options if "s" in each and "S" not in each] == []

@@ -95,7 +95,7 @@ def test_packed_file_holds_only_sources_and_resources(packed):
     expected = {"__main__.py", "LICENSE"}
     expected |= {str(path.relative_to(TOP)) for path in (TOP / "raftctl").rglob("*.py")}
     expected |= {
-        str(path.relative_to(TOP)) for path in [*TOP.glob("units/*.service"), *TOP.glob("man/*.[1-9]")]
+        str(path.relative_to(TOP)) for path in [*TOP.glob("units/*.service"), *TOP.glob("man/*.[1-9]*")]
     }
     expected |= {str(path.relative_to(TOP)) for path in TOP.glob("units/recipes/*/*")}
     assert names == sorted(expected)
