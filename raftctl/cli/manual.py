@@ -54,7 +54,8 @@ GUIDES = {
     "examples": Guide("all example setups and migrations", "raftctl-recipes.7", has_topics=True),
     "guarantees": Guide("what raftctl does and does not guarantee", "raftctl-guarantees.7"),
     "security": Guide("who can do what, and what is not protected", "raftctl-security.7"),
-    "stability": Guide("stable interfaces, tested platforms and release notes", "raftctl-stability.7"),
+    "stability": Guide("stable interfaces, tested platforms and upgrading", "raftctl-stability.7"),
+    "upgrading": Guide("what to do before an upgrade (release notes)", "raftctl-stability.7", ("Upgrading",)),
     "protocol": Guide("requests, replies, JSON fields and codes", "raftctl-protocol.7"),
     "python": Guide("the Python client", "raftctl.3"),
     "faq": Guide("frequently asked questions", "raftctl-faq.7"),
@@ -73,7 +74,7 @@ def run(options: argparse.Namespace) -> int:
         return DONE
     parts = [f"{title}\n\n{_render(source)}" for title, source in matches.items()]
     command = query.partition(" ")[0]
-    guide = GUIDES.get(query) or _find_page(query)
+    guide = GUIDES.get("upgrading" if query == "release notes" else query) or _find_page(query)
     if not query:
         parts = [build(None)[0].help_text()]
     elif query in ("topics", "topic"):
