@@ -9,6 +9,7 @@ import concurrent.futures
 import contextlib
 import fcntl
 import functools
+import importlib.machinery
 import json
 import os
 import shlex
@@ -18,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import types
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 sys.path[:0] = [path for path in (TOP, os.path.join(TOP, "tests")) if path not in sys.path]
@@ -154,6 +156,15 @@ class Lab:
             f"{host}: state prints {output!r}, not in the documented form",
         )
         return state
+
+
+def load_lab():
+    """Import the program `lab`, to look at the hosts without starting a process."""
+    loader = importlib.machinery.SourceFileLoader("lab", LAB)
+    module = types.ModuleType(loader.name)
+    module.__file__ = LAB
+    loader.exec_module(module)
+    return module
 
 
 def expect(holds, message):

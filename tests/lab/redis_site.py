@@ -2,18 +2,16 @@
 
 import contextlib
 import glob
-import importlib.machinery
 import json
 import os
 import shlex
 import threading
 import time
-import types
 from pathlib import Path
 
 import mixed_versions
 import repository
-from hosts import HOSTS, LAB, expect, in_parallel, wait_for
+from hosts import HOSTS, expect, in_parallel, load_lab, wait_for
 
 *SERVERS, WITNESS = HOSTS
 REDIS = "redis-server.service"
@@ -28,17 +26,7 @@ unshare -n redis-server --port 0 --unixsocket /run/dump.sock --dir /var/lib/redi
 until [ "$(redis-cli -s /run/dump.sock ping)" = PONG ]; do sleep 0.1; done
 redis-cli -s /run/dump.sock smembers writes && redis-cli -s /run/dump.sock shutdown nosave"""
 _SAMPLE_S = 0.02
-
-
-def _load_lab():
-    loader = importlib.machinery.SourceFileLoader("lab", LAB)
-    module = types.ModuleType(loader.name)
-    module.__file__ = LAB
-    loader.exec_module(module)
-    return module
-
-
-_cgroups = _load_lab().cgroups
+_cgroups = load_lab().cgroups
 
 
 def is_running(host):
