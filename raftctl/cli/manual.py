@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from raftctl.cli import markdown, output
 from raftctl.cli.commands import COMMANDS, build, require_command
+from raftctl.cli.install import recipe
 from raftctl.config.schema import KEYS
 from raftctl.util.errors import UsageError
 from raftctl.util.exit_status import DONE
@@ -63,6 +64,8 @@ GUIDES = {
 
 _MAX_WIDTH = 100
 _MENTIONS_LIMIT = 10
+# The command that marks a topic as that of a recipe.
+_RECIPE = re.compile(r"raftctl recipe ([a-z-]+) /root/\1\b")
 
 
 def run(options: argparse.Namespace) -> int:
@@ -118,14 +121,19 @@ def _find_page(query: str) -> Guide | None:
 
 
 def _find_topics(query: str) -> dict[str, str]:
-    """Return the topic whose title is `query`, or else all whose titles contain its words.
+    """Return the topic whose title or recipe is `query`, or else all whose titles contain its words.
 
     Titles that begin with the first word come first.
     """
     words = _split_words(query)
     ranked = sorted(topics().items(), key=lambda topic: _split_words(topic[0])[:1] != words[:1])
     matches = {title: source for title, source in ranked if words and set(words) <= set(_split_words(title))}
-    return {title: source for title, source in matches.items() if _split_words(title) == words} or matches
+    exact = {
+        title: source
+        for title, source in ranked
+        if _split_words(title) == words or query in _RECIPE.findall(source)
+    }
+    return exact or matches
 
 
 def _find_mentions(query: str) -> list[str]:
@@ -185,10 +193,12 @@ def _example(matches: dict[str, str]) -> str:
     if len(matches) != 1:
         raise UsageError("--example needs a topic; for a list, run: raftctl help topics")
     ((title, source),) = matches.items()
-    blocks = [block for block in markdown.BLOCK.finditer(source) if "example" in (block["info"] or "")]
-    if not blocks:
-        raise UsageError(f'"{title}" has no example')
-    return "".join(map(markdown.code, blocks))
+    if named := _RECIPE.search(source):
+        return recipe.single_script(named[1])
+    for block in markdown.BLOCK.finditer(source):
+        if "example" in (block["info"] or ""):
+            return markdown.code(block)
+    raise UsageError(f'"{title}" has no example that can be saved as one file; read it without --example')
 
 
 def _render(source: str) -> str:

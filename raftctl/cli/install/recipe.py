@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
+import re
 
 from raftctl.cli import output
 from raftctl.cli.install import pyz
@@ -46,6 +47,13 @@ def recipes() -> dict[str, dict[str, bytes]]:
 def summaries() -> list[tuple[str, str]]:
     """Return the name of each recipe, and the comment in the second line of its `setup`."""
     return [(name, files["setup"].decode().split("\n")[1][2:]) for name, files in recipes().items()]
+
+
+def single_script(name: str) -> str:
+    """Return the `setup` of a recipe, with a here-document in place of each other file."""
+    files = {file: content.decode() for file, content in recipes()[name].items()}
+    setup = re.sub(r"(?m)^HERE=.*\n", "", files["setup"])
+    return re.sub(r'(?m)< "\$HERE/(.+)"$', lambda read: f"<<'END'\n{files[read[1]]}END", setup)
 
 
 def _write(directory: str, files: dict[str, bytes]) -> None:

@@ -4,6 +4,7 @@ import re
 
 import pytest
 from support.man_pages import PAGES, literals, page
+from support.paths import TOP
 
 from raftctl.cli import manual
 from raftctl.cli.commands import VISIBLE_COMMANDS
@@ -190,14 +191,23 @@ def test_the_topic_that_a_warning_names_covers_its_subject(capfd, topic, subject
     assert [subject for subject in subjects if subject not in text] == []
 
 
-def test_recipes_are_listed_by_their_titles(capfd):
-    source = page("raftctl-recipes.7").split("\n## Migrating")[0]
-    recipes = re.findall(r"^### (.+)", source, re.MULTILINE)
-    words = re.findall(r"^- `?(\w+)`?:", explained(capfd, "recipes"), re.MULTILINE)
-    assert words == [title.split()[0].lower() for title in recipes[1:]]
-    for word, title in zip(words, recipes[1:]):
-        assert explained(capfd, word).startswith(f"{title}\n\n")
-        assert explained(capfd, "--example", word).endswith("\nraftctl svcinstall --now\n")
+@pytest.mark.parametrize("name", [path.name for path in sorted(TOP.glob("units/recipes/*"))])
+def test_a_recipe_has_one_topic_which_repeats_none_of_its_files(capfd, name):
+    (title,) = (title for title, source in manual.topics().items() if f"raftctl recipe {name} " in source)
+    text = explained(capfd, name)
+    assert text == explained(capfd, title)
+    script = explained(capfd, "--example", name)
+    assert script == explained(capfd, "--example", title)
+    for path in TOP.glob(f"units/recipes/{name}/*"):
+        assert " ".join(path.read_text().split()) not in " ".join(text.split())
+        assert path.name == "setup" or path.read_text() in script
+    assert "set -eC" in script and "set -eC" not in text
+
+
+def test_no_topic_designates_two_examples():
+    assert [
+        title for title, source in manual.topics().items() if len(re.findall(r"```\w+ example", source)) > 1
+    ] == []
 
 
 def test_the_redis_password_is_not_derived_from_the_cluster_secret(capfd):
@@ -250,6 +260,9 @@ def test_example_is_printed_without_markup(capfd):
     [
         ((), "--example needs a topic"),
         (("shrink",), '"Shrink the cluster" has no example'),
+        (("shutdown", "cluster"), '"Shutdown of the whole cluster" has no example'),
+        (("upgrade", "raftctl"), '"Upgrade raftctl" has no example'),
+        (("uninstall",), '"Uninstall raftctl" has no example'),
     ],
 )
 def test_topic_without_an_example_is_an_error(words, text, capfd):
