@@ -23,7 +23,7 @@ ESCAPES = str.maketrans(
     {"\\": r"\e", "-": r"\-", "'": r"\(aq", '"': r"\(dq", "`": r"\(ga", "^": r"\(ha", "~": r"\(ti"}
 )
 # Without hyphenation and justification, inline commands stay as they are. The register and the string keep
-# groff's macros from turning those on again.
+# groff's macros from turning those on again. `.ss` puts one space after every sentence.
 HEADER = """\
 .\\" Generated from {name}.{section}.md by tests/manual.py. Do not edit.
 .TH {title} {section} {date} raftctl
@@ -31,6 +31,7 @@ HEADER = """\
 .ds AD l
 .nh
 .ad l
+.ss 12 0
 .SH NAME
 {name} \\-
 {summary}

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import re
-import shutil
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -29,23 +28,20 @@ class Guide(NamedTuple):
     has_topics: bool = False  # each subsection of the page is a topic too
 
 
+_OPERATIONS = "raftctl-operations.7"
 # Every page has a row without sections.
 GUIDES = {
     "commands": Guide("all commands, their options and exit statuses", "raftctl.1"),
     "config": Guide("the configuration file and its keys", "raftctl.json.5"),
     "hooks": Guide("scripts, health checks and systemd services", "raftctl-hooks.7"),
-    "operations": Guide("installing, maintaining and repairing", "raftctl-operations.7", has_topics=True),
-    "failover": Guide("when and how resources move to another host", "raftctl-operations.7", ("Failover",)),
-    "maintenance": Guide(
-        "rebooting a host, pausing failover, upgrading", "raftctl-operations.7", ("Maintenance",)
-    ),
-    "membership": Guide(
-        "adding, removing and moving hosts", "raftctl-operations.7", ("Membership and addresses",)
-    ),
-    "monitoring": Guide("Nagios, Icinga and Prometheus", "raftctl-operations.7", ("Monitoring",)),
+    "operations": Guide("installing, maintaining and repairing", _OPERATIONS, has_topics=True),
+    "failover": Guide("when and how resources move to another host", _OPERATIONS, ("Failover",)),
+    "maintenance": Guide("rebooting a host, pausing failover, upgrading", _OPERATIONS, ("Maintenance",)),
+    "membership": Guide("adding, removing and moving hosts", _OPERATIONS, ("Membership and addresses",)),
+    "monitoring": Guide("Nagios, Icinga and Prometheus", _OPERATIONS, ("Monitoring",)),
     "secret": Guide(
         "creating the secret, fixing a wrong key, turning on TLS",
-        "raftctl-operations.7",
+        _OPERATIONS,
         (
             "Create the secret for TLS encryption",
             "Fix a wrong or damaged secret",
@@ -61,8 +57,9 @@ GUIDES = {
     "python": Guide("the Python client", "raftctl.3"),
     "faq": Guide("frequently asked questions", "raftctl-faq.7"),
 }
-
-_MAX_WIDTH = 100
+# A page is also found by its name, with or without the section: "raftctl-hooks(7)", "raftctl-hooks".
+_ALIASES = {name: Guide("", page) for _, page, *_ in GUIDES.values() for name in (page, page[:-2])}
+_ALIASES.update({"raftctl": GUIDES["commands"], "release notes": GUIDES["upgrading"]})
 _MENTIONS_LIMIT = 10
 # The command that marks a topic as that of a recipe.
 _RECIPE = re.compile(r"raftctl recipe ([a-z-]+) /root/\1\b")
@@ -75,15 +72,15 @@ def run(options: argparse.Namespace) -> int:
     if options.example:
         output.write(_example(matches).encode())
         return DONE
-    parts = [f"{title}\n\n{_render(source)}" for title, source in matches.items()]
+    parts = [f"{title}\n\n{markdown.render(source)}" for title, source in matches.items()]
     command = query.partition(" ")[0]
-    guide = GUIDES.get("upgrading" if query == "release notes" else query) or _find_page(query)
+    guide = GUIDES.get(query) or _ALIASES.get(query.replace("(", ".").rstrip(")"))
     if not query:
         parts = [build(None)[0].help_text()]
     elif query in ("topics", "topic"):
         parts = [_list_topics()]
     elif guide:
-        parts = [_render(_guide_source(guide))]
+        parts = [markdown.render(_guide_source(guide))]
     elif command in COMMANDS and (query == command or not matches):  # "hook", but also "hook rerun"
         parts.insert(0, build(command)[1].help_text())
     elif not matches:
@@ -112,14 +109,6 @@ def sections(page: str) -> Iterator[tuple[str, str, str]]:
         yield heading["level"], markdown.plain(heading["heading"]), page[heading.end() : next(ends, None)]
 
 
-def _find_page(query: str) -> Guide | None:
-    """Return the page that `query` names, as in "raftctl-hooks", "raftctl-hooks.7" or "raftctl-hooks(7)"."""
-    for page in (guide.page for guide in GUIDES.values()):
-        if query != "raftctl" and query in (page, page[:-2], f"{page[:-2]}({page[-1]})"):
-            return Guide("", page)
-    return None
-
-
 def _find_topics(query: str) -> dict[str, str]:
     """Return the topic whose title or recipe is `query`, or else all whose titles contain its words.
 
@@ -145,7 +134,7 @@ def _find_mentions(query: str) -> list[str]:
     guides = {name: _guide_source(guide) for name, guide in GUIDES.items() if not guide.has_topics}
     scores = {}
     for name, source in {**topics(), **guides}.items():
-        text = _split_words(_render(source))
+        text = _split_words(markdown.render(source))
         if words and set(words) <= set(text):
             has_phrase = f" {' '.join(words)} " in f" {' '.join(text)} "
             scores[name] = (has_phrase, min(map(text.count, words)) / len(text))
@@ -199,7 +188,3 @@ def _example(matches: dict[str, str]) -> str:
         if "example" in (block["info"] or ""):
             return markdown.code(block)
     raise UsageError(f'"{title}" has no example that can be saved as one file; read it without --example')
-
-
-def _render(source: str) -> str:
-    return markdown.render(source, min(shutil.get_terminal_size().columns, _MAX_WIDTH))

@@ -6,8 +6,8 @@ Nothing is validated here: `tests/manual.py`, which generates the man pages, rej
 from __future__ import annotations
 
 import re
+import shutil
 import textwrap
-from collections.abc import Iterator
 
 from raftctl.cli import output
 
@@ -25,29 +25,28 @@ SPAN = re.compile(
     r"`(?P<code>[^`]+)`|\\(?P<escaped>[^\w\s])|\[(?P<label>[^][]+)\]\((?P<target>[^\s()]+)\)"
     r"|(?P<stars>\*\*?)(?P<stressed>(?! )(?:`[^`]+`|[^*`])+)(?<! )(?P=stars)"
 )
+_MAX_WIDTH = 100
 _MAX_TABLE_WIDTH = 71  # what man leaves of 80 columns
 
 
-def render(source: str, width: int) -> str:
-    """Return `source` as text that is wrapped at `width`. Code is indented and never wrapped."""
-    return "\n\n".join(_render_blocks(source, width)) + "\n"
+def render(source: str) -> str:
+    """Return `source` as text that is wrapped for this terminal. Code is indented and never wrapped."""
+    return "\n\n".join(_render_block(block).rstrip("\n") for block in BLOCK.finditer(source)) + "\n"
 
 
-def _render_blocks(source: str, width: int) -> Iterator[str]:
-    for block in BLOCK.finditer(source):
-        indent = block["indent"]
-        if block["code"]:
-            yield textwrap.indent(block["code"].rstrip("\n"), "    ")
-        elif block["heading"]:
-            yield plain(block["heading"]).upper() if block["level"] == "##" else plain(block["heading"])
-        elif block["table"]:
-            text = textwrap.indent("\n".join(aligned(block["table"])), indent + "    ")
-            yield text or render(textwrap.indent(as_list(block["table"]), indent), width).rstrip("\n")
-        else:
-            term = f"{indent}{plain(block['term'])}\n" if block["term"] else ""
-            marker = "  " if term else block["marker"]
-            text = plain(" ".join(block["text"].split()), quote="`")
-            yield term + _wrap(text, width, indent + marker, indent + " " * len(marker))
+def _render_block(block: re.Match[str]) -> str:
+    indent, table = block["indent"], block["table"]
+    if block["code"]:
+        return textwrap.indent(block["code"], "    ")
+    if block["heading"]:
+        return plain(block["heading"]).upper() if block["level"] == "##" else plain(block["heading"])
+    if table:
+        lines = textwrap.indent("\n".join(aligned(table)), indent + "    ")
+        return lines or render(textwrap.indent(as_list(table), indent))
+    term = f"{indent}{plain(block['term'])}\n" if block["term"] else ""
+    first = indent + ("  " if term else block["marker"])
+    width = min(shutil.get_terminal_size().columns, _MAX_WIDTH)
+    return term + _wrap(plain(" ".join(block["text"].split()), quote="`"), width, first, " " * len(first))
 
 
 def _wrap(text: str, width: int, first: str, rest: str) -> str:
@@ -63,9 +62,8 @@ def plain(text: str, quote: str = "") -> str:
     """Return one line without its markup, and with `quote` around inline code."""
 
     def replace(span: re.Match[str]) -> str:
-        if span["code"]:
-            return quote + span["code"] + quote
-        return span["escaped"] or plain(span["stressed"] or link_text(span), quote)
+        code = span["code"] and quote + span["code"] + quote
+        return code or span["escaped"] or plain(span["stressed"] or link_text(span), quote)
 
     return SPAN.sub(replace, text)
 
@@ -101,6 +99,4 @@ def as_list(table: str) -> str:
     """Return a table as a Markdown list with one item for each row, whose cells follow their headers."""
     header, *body = rows(table)
     cells = ([f"{name}: {cell}" for name, cell in zip(header, row) if cell] for row in body)
-    return "".join(
-        f"- {term}" + "\\\n  " * bool(rest) + "\n\n  ".join(rest) + "\n\n" for term, *rest in cells
-    )
+    return "\n".join(f"- {term}" + "\\\n  " * bool(rest) + "\n\n  ".join(rest) for term, *rest in cells)

@@ -6,7 +6,7 @@ import pytest
 from support.man_pages import PAGES, literals, page
 from support.paths import TOP
 
-from raftctl.cli import manual
+from raftctl.cli import manual, markdown
 from raftctl.cli.commands import VISIBLE_COMMANDS
 from raftctl.cli.main import main
 
@@ -121,7 +121,7 @@ def test_every_page_is_a_guide_and_is_also_found_by_its_name(capfd, name):
     reference = f"{name[:-2]}({name[-1]})"
     assert text.startswith(f"{reference}: ")
     assert explained(capfd, name) == explained(capfd, reference) == text
-    assert name[:-2] == "raftctl" or explained(capfd, name[:-2]) == text
+    assert name == "raftctl.3" or explained(capfd, name[:-2]) == text
     lines = set(map(str.strip, text.splitlines()))
     assert [line for line in "".join(literals(page(name))).splitlines() if line.strip() not in lines] == []
 
@@ -133,7 +133,7 @@ def test_a_comment_in_a_code_block_is_not_a_heading():
 
 def test_terms_and_links_are_rendered():
     source = "- `address`\\\n  **A `*`**; see [Files](raftctl.1.md#files) in\n  [raftctl(1)](raftctl.1.md).\n"
-    assert manual._render(source) == 'address\n  A `*`; see "Files" in raftctl(1).\n'
+    assert markdown.render(source) == 'address\n  A `*`; see "Files" in raftctl(1).\n'
 
 
 def test_the_first_word_of_a_topic_finds_it(capfd, monkeypatch):
@@ -216,28 +216,28 @@ def test_the_redis_password_is_not_derived_from_the_cluster_secret(capfd):
 
 def test_a_table_has_aligned_columns():
     source = "| name | meaning |\n|---|---|\n| `A` | see [raftctl(1)](raftctl.1.md) |\n"
-    assert manual._render(source) == "    name  meaning\n    A     see raftctl(1)\n"
+    assert markdown.render(source) == "    name  meaning\n    A     see raftctl(1)\n"
 
 
 def test_a_table_wraps_its_last_column():
     source = f"| a | b |\n|---|---|\n| 1 \\| 2 | {'x' * 40} {'y' * 40} |\n"
-    assert manual._render(source) == f"    a      b\n    1 | 2  {'x' * 40}\n             {'y' * 40}\n"
+    assert markdown.render(source) == f"    a      b\n    1 | 2  {'x' * 40}\n             {'y' * 40}\n"
 
 
 def test_a_table_that_is_too_wide_becomes_a_list():
     source = f"| If | Then |\n|---|---|\n| {'x' * 50} | {'y' * 50} |\n"
-    assert manual._render(source) == f"If: {'x' * 50}\n  Then: {'y' * 50}\n"
+    assert markdown.render(source) == f"If: {'x' * 50}\n  Then: {'y' * 50}\n"
 
 
 def test_code_is_never_wrapped(monkeypatch):
     monkeypatch.setenv("COLUMNS", "10")
     source = "Run this command:\n\n```sh\none && *two* three\n```\n"
-    assert manual._render(source) == "Run this\ncommand:\n\n    one && *two* three\n"
+    assert markdown.render(source) == "Run this\ncommand:\n\n    one && *two* three\n"
 
 
 def test_a_list_has_its_bullets():
     source = "First:\n\n- Stop\n  h1.\n- Wait.\n\nThen go.\n"
-    assert manual._render(source) == "First:\n\n- Stop h1.\n\n- Wait.\n\nThen go.\n"
+    assert markdown.render(source) == "First:\n\n- Stop h1.\n\n- Wait.\n\nThen go.\n"
 
 
 def test_uninstall_is_a_topic(capfd):
