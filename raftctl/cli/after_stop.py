@@ -261,7 +261,7 @@ class Cleanup:
 
     @property
     def is_finished(self) -> bool:
-        return not (self._pending or self._peers.in_flight or self._resources.is_saving)
+        return not (self._pending or self._peers.in_flight or self._resources.is_busy)
 
     def reap(self) -> None:
         """Collect child processes after SIGCHLD."""

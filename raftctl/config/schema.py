@@ -59,6 +59,7 @@ FALL = 3
 RISE = 2
 MONITOR_INTERVAL_NS = 5 * quantities.SECOND
 MONITOR_TIMEOUT_NS = 10 * quantities.SECOND
+MAX_LAG_NS = 10 * quantities.SECOND
 
 
 class Check(NamedTuple):
@@ -76,6 +77,13 @@ class Check(NamedTuple):
     rise: int = 1
     required: bool = True
     start_period_ns: int = 0
+
+
+class Replication(NamedTuple):
+    """The agent of a replicated database, and how far behind a replica may be and still be promoted."""
+
+    agent: Script
+    max_lag_ns: int = MAX_LAG_NS
 
 
 class NodeConfig(NamedTuple):
@@ -138,6 +146,7 @@ class NodeConfig(NamedTuple):
     follower_sets_timeout: bool = False
     ambiguous_keys: tuple[str, ...] = ()
     """The keys for which `is_ambiguous` holds. `preflight/notation_check.py` judges them."""
+    replication: Replication | None = None
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
@@ -463,6 +472,11 @@ _MONITOR_KEYS = {
 }
 _FOLLOWER_KEYS = {**_HOOK_KEYS, "timeout": (_HOOK_KEYS["timeout"][0], None), "required": (flag, None)}
 _ALERT_KEYS = {"timeout": _HOOK_KEYS["timeout"]}
+_REPLICATION_KEYS = {
+    "timeout": (duration_between(quantities.SECOND, quantities.HOUR), HOOK_TIMEOUT_NS),
+    # The primary's position is sampled once a second.
+    "maxLag": (duration_between(3 * quantities.SECOND, quantities.HOUR), MAX_LAG_NS),
+}
 _FENCE_KEYS = {"timeout": _HOOK_KEYS["timeout"], "required": (flag, False)}
 
 
@@ -533,6 +547,12 @@ def parse_fence(value: Any) -> tuple[Script | None, bool]:
 def parse_alert(value: Any) -> Script:
     """Return the alert command; the path of its program is still as written."""
     return Script(*_read_script(value, "/etc/raftctl/alert.sh", _ALERT_KEYS))
+
+
+def parse_replication(value: Any) -> Replication:
+    """Return the settings; the path of the agent is still as written."""
+    argv, timeout_ns, max_lag_ns = _read_script(value, "/etc/raftctl/redis-agent", _REPLICATION_KEYS)
+    return Replication(Script(argv, timeout_ns), max_lag_ns)
 
 
 def event_named(name: str, others: Sequence[str] = ()) -> str:
@@ -664,6 +684,14 @@ def _named_scripts(_: str, pairs: Sequence[tuple[str, Script]], visit: ScriptVis
     return tuple((name, visit(name, script)) for name, script in pairs)
 
 
+def _agent(name: str, replication: Replication | None, visit: ScriptVisitor) -> object:
+    return replication and replication._replace(agent=visit(name, replication.agent))
+
+
+def _max_lag(node: NodeConfig) -> str:
+    return f"maxLag {DURATION.text(node.replication.max_lag_ns)}" if node.replication else "none"
+
+
 def _members(node: NodeConfig) -> str | None:
     # A node that has joined need not list the members.
     return LIST.text(node.cluster_nodes) if len(node.cluster_nodes) > 1 else None
@@ -731,6 +759,18 @@ KEYS = (
     Key("watchdog", _ANY, watchdog, "watchdog", TEXT, _RESTART, _LOCAL, _DROPPED, None),
     # Hosts may alert in different ways, and a digest would let others test guesses of a token.
     Key("alert", _ANY, parse_alert, "alert", None, _RELOAD, _LOCAL, _KEPT, _one_script),
+    Key(
+        "replication",
+        _ANY,
+        parse_replication,
+        "replication",
+        None,
+        _RESTART,
+        _CANDIDATES,
+        _DROPPED,
+        _agent,
+        _max_lag,
+    ),
     Key("vip", _ANY, _vips, "virtual_addresses", VIPS, _RELOAD, _CANDIDATES, _DROPPED, None, _bare_vips),
     Key("priority", _ANY, priority, "priority", NUMBER, _RESTART, _LOCAL, _KEPT, None),
     Key("priorities", _ANY, priorities, "", None, _RESTART, _LOCAL, _KEPT, None),

@@ -17,6 +17,7 @@ from raftctl.util.quantities import SECOND
 class Kind(enum.Enum):
     """The types of resource. Each has a driver, and `Traits` that tell the controller how to treat it."""
 
+    REPLICATION = "replication"  # the primary role of a database
     VIP = "vip"
     UNIT = "unit"
     SCRIPT = "script"  # the `leader` and `follower` hooks
@@ -41,12 +42,17 @@ class Traits(NamedTuple):
     """Its stop waits for a `start` or `stop` hook that is in progress (P5.1)."""
     is_systemd_unit: bool = False
     """It is listed in `Report.units`. A reload may add or remove it at the end of that list."""
+    is_primary_role: bool = False
+    """It runs on standbys too, read-only, and its driver keeps it so. A reboot ends it. It is stopped at the
+    deadline, even out of turn, and by the keeper. Only a new takeover record can add it (P10)."""
     starts_in_emergency: bool = False
     """`emergency start` starts it (P6.14). Otherwise that names it as skipped, and starts the rest."""
 
 
 # A kind that is not listed has the defaults.
 _TRAITS = {
+    # Killing `demote` would leave the database writable.
+    Kind.REPLICATION: Traits(is_killed_at_deadline=False, is_primary_role=True, starts_in_emergency=True),
     # Recovery removes it at every startup, and nothing depends on the order of the addresses.
     Kind.VIP: Traits(
         expires_with_lease=True, is_killed_at_deadline=False, is_workload=False, starts_in_emergency=True
@@ -62,6 +68,8 @@ _DEFAULT_TRAITS = Traits()
 
 # The name of the one resource that stands for all `lead` commands.
 COMMANDS = "lead commands"
+# The name of the resource of the kind REPLICATION, and of its key. No unit has a name without a dot.
+DATABASE = "replication"
 # The delay between the attempts of a script that has `retry`.
 RETRY_DELAY_NS = SECOND
 
@@ -79,7 +87,8 @@ class Resource(NamedTuple):
     """Something that must be active on at most one host, with all that is needed to stop it after a crash.
 
     `stop_timeout_ns`: how long a graceful stop may take; see `stop_limit_ns`. `start` and `stop` are the
-    scripts of a SCRIPT or HOOK. `prefix`, `device` and `label` belong to a VIP, whose `name` is its address.
+    scripts of a SCRIPT or HOOK; REPLICATION has its agent in `start`. `prefix`, `device` and `label` belong
+    to a VIP, whose `name` is its address.
     """
 
     kind: Kind
@@ -197,6 +206,16 @@ class Role(enum.Enum):
     LEADER = "leader"
     STANDBY = "standby"  # another node is known to lead
     UNKNOWN = "unknown"
+
+
+class Duty(enum.Enum):
+    """What the driver of `replication` may do on its own, besides polling."""
+
+    STANDBY = "standby"  # keep the database a replica of the primary
+    HELD = "held"  # nothing, because the controller starts or stops it
+    PAUSED = "paused"  # finish what it has begun
+    EMERGENCY = "emergency"  # nothing, because an emergency start has promoted it
+    SUSPENDED = "suspended"  # nothing, because raftctl is starting or stopping
 
 
 class Notice(enum.IntEnum):
@@ -578,6 +597,8 @@ class Call(NamedTuple):
     is_addition: bool = False
     """A reload has added the resource, and it is being started on its own (P6.12)."""
     kill_reason: KillReason = KillReason.DEADLINE
+    record: int = 0
+    """The takeover record of the resources, or 0."""
 
 
 class WriteJournal(NamedTuple):

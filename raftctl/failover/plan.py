@@ -49,7 +49,8 @@ def plan_changes(
     kinds = dict.fromkeys(each.kind for each in _other_workload((*running, *wanted)))
     for kind in kinds:
         old, new = ([each for each in resources if each.kind is kind] for resources in (running, wanted))
-        if old != new and (old or _units(wanted) or len(kinds) > 1):
+        is_alone = not (old or _units(wanted) or len(kinds) > 1)
+        if old != new and (not is_alone or new[0].traits.is_primary_role):
             deferred += _defer(old, new)
     names = [change.name for change in deferred]
 

@@ -40,7 +40,8 @@ FROZEN_PATIENCE_NS = 5 * SECOND
 class LeasedUnits(NamedTuple):
     """The listed units that depend on the lease, in stop order, and their deadline after its end.
 
-    `are_halted`: the controller has asked for each to be killed or frozen. `are_frozen`: all are frozen.
+    The last name may be `DATABASE`, which the keeper demotes at once. `are_halted`: the controller has asked
+    for each to be killed, frozen or demoted. `are_frozen`: all are frozen.
     """
 
     names: tuple[str, ...]

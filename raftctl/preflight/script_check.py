@@ -16,7 +16,7 @@ from raftctl.config.permissions import require_trusted_script, trace_path
 from raftctl.config.schema import NodeConfig
 from raftctl.failover import monitors
 from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, MONITOR
-from raftctl.failover.model import Report, Script, State
+from raftctl.failover.model import DATABASE, Report, Script, State
 from raftctl.ipc import UnusableScripts
 from raftctl.net.permissions import user_name
 from raftctl.resources.context import NodeContext
@@ -84,6 +84,7 @@ def find_unusable(node: NodeConfig) -> dict[CheckedScript, bool]:
         *((MONITOR, Script(each.argv, each.timeout_ns)) for each in node.monitors),
         *([("fence", node.fence)] if node.fence else []),
         *([("alert", node.alert)] if node.alert else []),
+        *([(DATABASE, node.replication.agent)] if node.replication else []),
     )
     found = [examine(event, hook, as_root=os.geteuid() == 0) for event, hook in hooks]
     return {each: _may_be_provided(node, each) for each in found if each.problem}

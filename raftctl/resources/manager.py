@@ -24,6 +24,8 @@ from raftctl.failover.notices import encode_notice
 from raftctl.failover.watchdog import describe_reboot
 from raftctl.resources import watchdog_device
 from raftctl.resources.context import NodeContext
+from raftctl.resources.database import DatabaseDriver
+from raftctl.resources.database_file import DatabaseFile
 from raftctl.resources.disk import ProbeDisk, probe_disk
 from raftctl.resources.driver import Driver, Post
 from raftctl.resources.emergency import EmergencyFile
@@ -33,6 +35,7 @@ from raftctl.resources.orphans import OrphanDriver
 from raftctl.resources.script import ScriptDriver
 from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd.driver import UnitDriver
+from raftctl.resources.systemd.exits import ExitWatch
 from raftctl.resources.systemd.guards import StartFlag
 from raftctl.resources.systemd.lease_file import LeaseFile
 from raftctl.resources.systemd.renewal import LeaseRenewal
@@ -47,7 +50,7 @@ from raftctl.util.quantities import SECOND
 
 
 def make_drivers(context: NodeContext, lease: LeaseWatch, post: Post, flag: StartFlag) -> dict[Kind, Driver]:
-    """Return the driver for each kind of resource."""
+    """Return the driver for each kind of resource but REPLICATION, which the manager adds."""
     scripts = ScriptDriver(context, lease, post)
     return {
         Kind.VIP: VipDriver(context, lease, post),
@@ -102,6 +105,8 @@ class Platform(NamedTuple):
     disarm_watchdog: Callable[[str], None] = watchdog_device.disarm
     inspect_watchdog: Callable[[str, int], str | None] = watchdog_device.inspect
     has_watchdog_fired: Callable[[str], bool] = watchdog_device.has_fired
+    database_file: Callable[[Loop, str], DatabaseFile] = DatabaseFile
+    database_exit: Callable[[Loop, Callable[[], None]], ExitWatch] = ExitWatch
 
 
 LINUX = Platform()
@@ -143,11 +148,21 @@ class ResourceManager:
         context.reports.add(Report, lambda: self.report)
         self._emergency = self.emergency_type(context, context.config.data_dir, self.post)
         flag = platform.start_flag(context.config.service_name)
-        self.drivers = platform.make_drivers(context, lease, self.post, flag)
+        file = platform.database_file(context.loop, context.config.data_dir)
+        self.database = DatabaseDriver(
+            context, lease, self.post, file, platform.database_exit, self._emergency.refresh
+        )
+        drivers = platform.make_drivers(context, lease, self.post, flag)
+        self.drivers = {Kind.REPLICATION: self.database, **drivers}
         terms = platform.lease_file(context.config)
         self._renewal = LeaseRenewal(
             context, lease, self.post, flag, terms, self.drivers[Kind.UNIT].known_groups
         )
+
+    @property
+    def is_busy(self) -> bool:
+        """True while an exit would cut short a write, or the cleanup of an interrupted verb."""
+        return self.is_saving or self.database.scheduler.is_busy
 
     def post(self, event: model.Event) -> None:
         """Step the controller with `event`. An event posted during a step is handled right after it."""
@@ -211,6 +226,7 @@ class ResourceManager:
             self.report = report
             self._context.reports.send(Report)
             self._on_report(report)
+        self.database.follow(self.controller.database_duty)
         for action in actions:
             self._perform(action)
 

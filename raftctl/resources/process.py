@@ -35,7 +35,7 @@ from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.fs import reason
 from raftctl.util.process_groups import Termination
 from raftctl.util.process_id import Group
-from raftctl.util.quantities import SECOND
+from raftctl.util.quantities import SECOND, render_duration
 
 # The time between SIGTERM and SIGKILL for hooks and everything else that the supervisor terminates.
 GRACE_NS = 2_000_000_000
@@ -394,6 +394,11 @@ class HookRunner:
         )
         self._process.start(script.argv, environment, document, script.timeout_ns, spawned)
 
+    @property
+    def line(self) -> str:
+        """The last line that the running script has printed so far."""
+        return self._process.line if self._process else ""
+
     def proceed(self) -> None:
         """Open the gate of the waiting script."""
         if self._process:
@@ -447,3 +452,42 @@ class HookRunner:
             self._process.abandon()
         for output in self._open_outputs:
             output.close()
+
+
+def run_to_end(
+    hook: Script,
+    environment: dict[str, str],
+    document: HookInput | str,
+    on_output: Callable[[str], None] = lambda line: None,
+    *,
+    is_check: bool = False,
+) -> Outcome:
+    """Run a script in a command's main thread. Ctrl-C terminates it like a timeout; a second one kills it.
+
+    A check is killed at its timeout, without a grace period.
+    """
+    loop = Loop()
+    outcomes: list[Outcome] = []
+    interrupts: list[int] = []
+    process = HookProcess(loop, on_output, outcomes.append)
+
+    def receive(number: int) -> None:
+        if number == signal.SIGCHLD:
+            process.reap()
+            return
+        interrupts.append(number)
+        stop = process.terminate if len(interrupts) == 1 else process.kill
+        stop(signal.Signals(number).name)
+
+    loop.on_signal = receive
+    loop.catch((signal.SIGCHLD, signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
+    limit = f"timed out after {render_duration(hook.timeout_ns)}"
+    try:
+        if is_check:
+            loop.after(hook.timeout_ns, lambda: process.kill(limit))
+        process.start(hook.argv, environment, document, None if is_check else hook.timeout_ns)
+        loop.run(lambda: bool(outcomes))
+    finally:
+        process.abandon()
+        loop.close()
+    return outcomes[0]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from raftctl.config.schema import HOOK_TIMEOUT_NS, NodeConfig
+from raftctl.failover.database import POSITION_TIMEOUT_NS
 from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, START_HOOK, STOP_HOOK
 from raftctl.failover.follower import identify
-from raftctl.failover.model import COMMANDS, FollowerHook, Kind, Resource, Script, Settings
+from raftctl.failover.model import COMMANDS, DATABASE, FollowerHook, Kind, Resource, Script, Settings
 from raftctl.failover.units import DEFAULT_STOP_NS
 from raftctl.failover.watchdog_timing import timeout_s
 from raftctl.resources.process import GRACE_NS
@@ -25,7 +26,14 @@ def configured_resources(node: NodeConfig) -> tuple[Resource, ...]:
     hooks = dict(node.events)
     leader = hooks.get(LEADER_HOOK)
     follower = hooks.get(FOLLOWER_HOOK)
-    resources = [
+    resources = []
+    # It comes first, so that neither clients nor units ever meet a read-only database.
+    if node.replication:
+        agent = node.replication.agent
+        # Another verb may have to be terminated first, and `position` follows.
+        timeout_ns = 2 * GRACE_NS + _run_limit_ns(agent) + POSITION_TIMEOUT_NS
+        resources.append(Resource(Kind.REPLICATION, DATABASE, timeout_ns, agent))
+    resources += [
         Resource(Kind.VIP, vip.address, GRACE_NS, prefix=vip.prefix, device=vip.device, label=vip.label)
         for vip in node.virtual_addresses
     ]

@@ -119,6 +119,7 @@ class Host:
             journal = Journal(resources=controller_settings(self._context.config).resources)
         was_reset = bool(journal and journal.watchdog and self._platform.has_watchdog_fired(journal.watchdog))
         self.resources.post(Recover(opened.instance, journal, same_boot, was_reset=was_reset))
+        self.resources.database.watch(is_copy=not same_lock)
         self._keeper.follow(self.resources.report)
         self._watchdog.poll()
 
@@ -152,6 +153,7 @@ class Host:
         self._context.groups.attach(None)
         self._view = ClusterView()
         self.lease.detach(reason)
+        self.resources.database.on_node_exit()
 
     def reload(self, node: NodeConfig) -> str:
         """Apply a new configuration. Return a message if part of it is deferred, otherwise ""."""

@@ -9,26 +9,35 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import os
+import shlex
 from typing import Callable
 
 from raftctl import ipc
-from raftctl.failover.model import Report
+from raftctl.config.schema import NodeConfig
+from raftctl.failover.database import Verb, VerbRun
+from raftctl.failover.events import Facts
+from raftctl.failover.model import DATABASE, Report, Script
 from raftctl.failover.units import KillReason
 from raftctl.resources.context import NodeContext
+from raftctl.resources.database import prepare_verb
 from raftctl.resources.environment import inherited_environment
-from raftctl.resources.process import HookProcess, Outcome
+from raftctl.resources.lease import LEASE_EXPIRED_TEXT
+from raftctl.resources.process import HookProcess, Outcome, resolve
 from raftctl.resources.settings import kill_after_ns
 from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.guards import FlagState
 from raftctl.resources.systemd.lease_file import LeaseFile
 from raftctl.resources.systemd.systemctl import RESPONSE_TIMEOUT_NS
 from raftctl.storage.kill_log import KillLog
+from raftctl.util import codec
 from raftctl.util.event_loop import Timer
-from raftctl.util.fs import reason
+from raftctl.util.fs import reason, write_atomic
 from raftctl.util.quantities import SECOND
 
 CHECK_NS = 5 * SECOND
+_DEMOTE = "demote.sh"
 
 # It runs in the directory of the terms. `stop_at` and `kill_at` are those of `Terms`.
 SCRIPT = rf"""# Written by raftctl. Stops the managed units if raftctl is frozen; see: raftctl help frozen
@@ -61,7 +70,17 @@ is_due() {{ [ -n "$first" ] && [ "$now" -ge "$stop_at" ]; }}
 # Any other flag belongs to a pause, an emergency start, or a release that does not renew the terms.
 is_leased() {{ [ ! -e ../allow-start ] || [ "$(stat -c %s ../allow-start)" = {FlagState.LEASED.value} ]; }}
 
-groups() {{ sed -e 1d -e '/^$/,$d' terms; }}
+groups() {{ sed -e 1d -e '/^$/,$d' -e '/^{DATABASE}$/d' terms; }}
+
+# This does not wait for the units, as no later moment is sure to be in time. Its output goes through a pipe,
+# so that a stuck journal cannot block it.
+demote() {{
+    while sed '/^$/,$d' terms | grep -qx {DATABASE} && load && is_due; do
+        said=$(sh {_DEMOTE} 2>&1) && return
+        echo "<3>demote has failed: $said" &
+        nap 100
+    done
+}}
 
 stop_in_order() {{
     # While raftctl or the host is stopping, an ordered job would wait for raftctl.
@@ -123,6 +142,7 @@ while load; do
         stopped=$times
         printf 1 1<> terms
         rm -f ../allow-start
+        demote &
         # The journal may be as stuck as raftctl is.
         echo "<4>the lease has ended, and $SERVICE has not stopped its units; stopping them" &
         [ "$now" -ge "$kill_at" ] || stop_in_order
@@ -166,11 +186,29 @@ def start_command(service_name: str, directory: str, data_dir: str) -> tuple[str
     )
 
 
+def demote_script(node: NodeConfig, agent: Script) -> str:
+    """Return a shell script that runs `demote` as the supervisor would. May block on the agent's disk."""
+    script, environment, document = prepare_verb(
+        node, agent, Facts().without_leader(LEASE_EXPIRED_TEXT), VerbRun(Verb.DEMOTE)
+    )
+    found = resolve(script.argv)
+    if not found.argv:
+        return f"echo {shlex.quote(found.error)}; exit {found.status}\n"
+    exported = [
+        f"{name}={text}" for name, text in environment.items() if name.isascii() and name.isidentifier()
+    ]
+    command = ("timeout", "--kill-after=2", str(script.timeout_ns / SECOND), *found.argv)
+    return (
+        f"cd /; export {shlex.join(exported)}\n"
+        f"printf '%s\\n' {shlex.quote(json.dumps(codec.encode(document)))} | {shlex.join(command)}\n"
+    )
+
+
 class KeeperUnit:
-    """Keeps the keeper running on a host that has units, and reports if it cannot. Runs on the event loop.
+    """Keeps the keeper running on a host with units or a database, and reports if it cannot.
 
     Units start without it too: it guards against a rare fault, and must not cause an outage itself.
-    `on_created` is called when there are new, empty terms.
+    `on_created` is called when there are new, empty terms. Runs on the event loop.
     """
 
     def __init__(self, context: NodeContext, on_created: Callable[[], None]) -> None:
@@ -183,11 +221,14 @@ class KeeperUnit:
         self._process: HookProcess | None = None
         self._failure = ""  # why the keeper is not running, if the next check finds that
         self._status: ipc.KeeperStatus | None = None
+        self._is_resolving = False
+        self._demote = ""  # the text of that script, once it is written
         context.reports.add(ipc.KeeperStatus, lambda: self._status)
 
     def follow(self, report: Report) -> None:
-        """Start the keeper as soon as there are units, so that no failover has to."""
-        if report.units and not self._timer.is_set and guards.is_in_use(self._service):
+        """Start the keeper as soon as it may be needed, so that no failover has to."""
+        is_needed = report.units or self._context.config.replication
+        if is_needed and not self._timer.is_set and guards.is_in_use(self._service):
             self._timer = self._context.loop.after(0, self._check)
 
     def reap(self) -> None:
@@ -205,7 +246,9 @@ class KeeperUnit:
         try:
             if self._file.read() is None:
                 self._file.create(kill_after_ns(self._context.config.takeover_delay_ns))
+                self._demote = ""
                 self._on_created()
+            self._check_agent()
             if self._is_running():
                 self._failure = ""
             self._report(self._failure)
@@ -213,6 +256,25 @@ class KeeperUnit:
                 self._start()
         except OSError as error:
             self._report(f"cannot write to {self._file.directory}: {reason(error)}")
+
+    def _check_agent(self) -> None:
+        """Keep the script for `demote` current, since the agent may cease to be trusted."""
+
+        def write(text: str) -> None:
+            self._is_resolving = False
+            try:
+                if text != self._demote:
+                    write_atomic(os.path.join(self._file.directory, _DEMOTE), os.fsencode(text))
+                    self._demote = text
+            except OSError as error:
+                self._failure = f"cannot write to {self._file.directory}: {reason(error)}"
+                self._report(self._failure)
+
+        node = self._context.config
+        if node.replication and not self._is_resolving:
+            self._is_resolving = True
+            agent = node.replication.agent
+            self._context.loop.in_thread("keeper", lambda: demote_script(node, agent), write)
 
     def _is_running(self) -> bool:
         """The keeper holds a named pipe open, which is cheaper to test than its unit; see fifo(7)."""

@@ -7,7 +7,9 @@ an empty one:
     EXPIRED LEASE_END SILENT_AT KILL_AFTER PATIENCE
     app.service
     postgresql.service postgresql@15-main.service
+    replication
 
+The last of these stands for the primary role of a database.
 Times are in hundredths of a second, as in /proc/PID/stat. A keeper outlives an upgrade, so another layout
 needs another name.
 """

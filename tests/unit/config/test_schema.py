@@ -21,6 +21,7 @@ SAMPLES = {
     "fence": "./off.sh",
     "watchdog": True,
     "alert": "./alert.sh",
+    "replication": "./agent.sh",
     "vip": "10.0.0.50",
 }
 

@@ -33,6 +33,7 @@ class Sample(NamedTuple):
 
 
 SAMPLES = {
+    Kind.REPLICATION: Sample({"replication": "/agent.sh"}, DefectKind.SCRIPT_UNUSABLE, set(), False),
     Kind.VIP: Sample({"vip": "10.0.0.50"}, DefectKind.VIP_UNUSABLE, {"CAP_NET_ADMIN", "CAP_NET_RAW"}, False),
     Kind.UNIT: Sample({"services": ["db"]}, DefectKind.UNIT_UNAVAILABLE, set(), True),
     Kind.SCRIPT: Sample({"events": {"leader": "/leader.sh"}}, DefectKind.SCRIPT_UNUSABLE, set(), False),
@@ -58,7 +59,8 @@ def test_server_has_the_resource_and_a_witness_does_not(tmp_path, kind):
     assert not configured_resources(witness), "set on_witness in the key's row"
 
 
-@every_kind
+# A change to "replication" needs a restart, before which `apply` checks everything.
+@pytest.mark.parametrize("kind", [kind for kind in SAMPLES if kind is not Kind.REPLICATION])
 def test_reload_checks_an_added_resource(tmp_path, kind):
     running, edited = read(tmp_path), read(tmp_path, **SAMPLES[kind].keys)
     changes = find_changes(running, edited, running.nodes[0], edited.nodes[0])
