@@ -35,12 +35,12 @@ def render(source: str) -> str:
 
 
 def _render_block(block: re.Match[str]) -> str:
-    indent, table = block["indent"], block["table"]
+    indent = block["indent"]
     if block["code"]:
         return textwrap.indent(block["code"], "    ")
     if block["heading"]:
         return plain(block["heading"]).upper() if block["level"] == "##" else plain(block["heading"])
-    if table:
+    if table := block["table"]:
         lines = textwrap.indent("\n".join(aligned(table)), indent + "    ")
         return lines or render(textwrap.indent(as_list(table), indent))
     term = f"{indent}{plain(block['term'])}\n" if block["term"] else ""
