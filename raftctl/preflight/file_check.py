@@ -17,6 +17,7 @@ from raftctl.preflight.site import Hazard, Manager, Service, Site, nearest
 from raftctl.storage.datadir import require_private
 from raftctl.storage.datadir_medium import is_in_memory
 from raftctl.storage.datadir_origin import has_data
+from raftctl.util.errors import SEE_DATA_DIRECTORY
 from raftctl.util.installation import program
 
 
@@ -178,8 +179,8 @@ def _check_owners(node: NodeConfig, user: pwd.struct_passwd) -> Iterator[str]:
             yield f'{node.data_dir} has files that are not raftctl\'s, so use another "dataDir"'
         elif owner != user.pw_uid and has_data(node.data_dir):
             yield (
-                f"{node.data_dir} belongs to {user_name(owner)}, but {name} must write to it; stop the "
-                f"service, then run: chown -R {name} {shlex.quote(node.data_dir)}"
+                f"{node.data_dir} belongs to {user_name(owner)}, but {name} must write to it; "
+                f"change its owner {SEE_DATA_DIRECTORY}"
             )
 
 

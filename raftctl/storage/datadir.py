@@ -33,7 +33,15 @@ from raftctl.storage.disk_io import (
 )
 from raftctl.storage.replacement import finish_replacement, remove_content
 from raftctl.storage.side_files import read_join_target
-from raftctl.util.errors import REJOIN_HINT, DiskError, DiskFull, Malformed, NotAllowed, UsageError
+from raftctl.util.errors import (
+    REJOIN_HINT,
+    SEE_DATA_DIRECTORY,
+    DiskError,
+    DiskFull,
+    Malformed,
+    NotAllowed,
+    UsageError,
+)
 from raftctl.util.fs import open_regular
 from raftctl.version import FORMAT_LEVEL
 
@@ -343,20 +351,23 @@ def require_private(data_dir: str, user: int | None = None) -> None:
     if not os.path.isdir(data_dir):
         return
     found = os.stat(data_dir)
-    quoted = shlex.quote(data_dir)
     if found.st_mode & _WRITABLE_BY_OTHERS:
         problem = f"is writable by other users (mode {stat.S_IMODE(found.st_mode):04o})"
-        command = f"chmod go-w {quoted}"
+        fix = f"run: chmod go-w {shlex.quote(data_dir)}"
     elif user is not None and found.st_uid not in (0, user):
         problem = f"belongs to user {found.st_uid}"
         if is_foreign(data_dir):
             raise UsageError(
                 f'{data_dir}: the directory {problem} and has other files; use another "dataDir"'
             )
-        command = f"chown -R {user} {quoted}" if user else reclaim_command(os.path.realpath(data_dir))
+        fix = (
+            f"change its owner {SEE_DATA_DIRECTORY}"
+            if user
+            else f"run: {reclaim_command(os.path.realpath(data_dir))}"
+        )
     else:
         return
-    raise UsageError(f'{data_dir}: the data directory {problem}; use another "dataDir", or run: {command}')
+    raise UsageError(f'{data_dir}: the data directory {problem}; use another "dataDir", or {fix}')
 
 
 def _make_directories(files: Files, path: str) -> None:

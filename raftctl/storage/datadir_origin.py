@@ -1,4 +1,4 @@
-"""Finds the data that a changed port or "dataDir" would leave behind, and suggests commands to move it.
+"""Finds the data that a changed port or "dataDir" would leave behind.
 
 The default data directory is named after the port, so a port change would otherwise start the node empty, and
 a rolling change would wipe the whole cluster. To detect this, each start records its configuration file and
@@ -81,16 +81,6 @@ def find_service_orphan(former: Sequence[str], wanted: Sequence[str], config: st
     empty = [directory for directory in wanted if not has_data(directory)]
     pairs = [(old, new) for old in orphans for new in empty if not _differ_by_port(old, new)]
     return pairs[0] if pairs else None
-
-
-def move_command(former: str, path: str) -> str:
-    """Return the shell command that moves the data directory `former` to `path`."""
-    parent = os.path.dirname(path)
-    mkdir = "" if os.path.isdir(parent) else f"mkdir -p {shlex.quote(parent)} && "
-    # A rename fails on a mount point, and would move a symlink instead of the data behind it.
-    if any(os.path.ismount(one) or os.path.islink(one) for one in (former, path)):
-        return f"{mkdir}{shlex.join(['cp', '-aT', f'{former}/', f'{path}/'])} && {move_aside_command(former)}"
-    return f"{mkdir}mv -T {shlex.quote(former)} {shlex.quote(path)}"
 
 
 def move_aside_command(path: str) -> str:

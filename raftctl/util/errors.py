@@ -24,6 +24,8 @@ REJOIN_HINT = (
     "if the other members have a leader (check with raftctl status), move the data aside (raftctl "
     "help aside) and restart to rejoin empty; otherwise keep it, as it may be the last copy"
 )
+# The safe way to move a data directory, or to change its owner, depends on what else uses it.
+SEE_DATA_DIRECTORY = "(see: raftctl help data directory)"
 
 
 class InvariantError(Exception):

@@ -163,7 +163,7 @@ def read_unit(directory: Path, data: bytes) -> None:
     _write(directory / "raftctl.service", data)
     for text in installed_unit.read_units(str(directory)).values():
         installed_unit.missing_program(text)
-        unit_file.orphaned_data_hint(text, [str(directory)], "/etc/a b/config.json", "")
+        unit_file.orphaned_data_hint(text, [str(directory)], "/etc/a b/config.json")
 
 
 script = mutations_of(b"#!/bin/sh -e\n", b"#!/usr/bin/env -S A=b sh -e\n")

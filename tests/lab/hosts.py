@@ -12,6 +12,7 @@ import functools
 import importlib.machinery
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -25,14 +26,12 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))
 sys.path[:0] = [path for path in (TOP, os.path.join(TOP, "tests")) if path not in sys.path]
 
 from support.keys import KEY_A
+from support.man_pages import display_block
+
+from raftctl.util.exit_status import NOT_ALLOWED
 
 LAB = os.path.join(TOP, "tests", "lab", "lab")
 RAFTCTL = "python3 /opt/raftctl.pyz"
-# What raftctl-operations(7) prescribes for a host whose port has changed.
-MOVE_TO_NEW_PORT = (
-    f"move=$({RAFTCTL} check-config 2>&1 | grep -o 'systemctl stop [^;]*mv -T [^;]*') && "
-    f'sh -c "$move" && {RAFTCTL} svcinstall --now'
-)
 ETC = "/etc/raftctl/"
 MAILBOX = "/root/mail.log"
 HOSTS = ("h1", "h2", "h3")
@@ -213,6 +212,17 @@ def install(lab, host, files, before="true", after="true"):
     lab.copy_program(host)
     lab.write(host, files)
     lab.run(host, f"{before} && {RAFTCTL} svcinstall --now && {after}")
+
+
+def move_data(lab, host, command=f"{RAFTCTL} svcinstall --now"):
+    """Expect `svcinstall` to refuse, and follow `raftctl help data directory`."""
+    refusal = lab.run(host, f"{command} 2>&1", status=NOT_ALLOWED)
+    old = re.search(r"still in (\S+);", refusal)
+    new = re.search(r"(?:is now|move it to) (/[^\s,]+)", refusal)
+    expect(old and new, f"the directories are not named in {refusal!r}")
+    move = display_block("raftctl-operations.7", 'mv -T "$OLD"').strip()
+    program = command.partition(" svcinstall")[0]
+    lab.run(host, f"OLD={old[1]} NEW={new[1]}; {move} && {program} inspect && {command}")
 
 
 def install_mail(lab):

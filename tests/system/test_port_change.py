@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import subprocess
 import threading
 
 from support.cluster import SLOW_ELECTIONS, Cluster, Host, free_ports, wait_for
@@ -108,7 +107,7 @@ def check_all_ports_change(cluster):
         wait_for(lambda host=host: members(host) == identities(cluster), lambda: str(members(leader)))
 
 
-def test_start_with_a_new_port_prints_the_command_that_moves_the_data(tmp_path):
+def test_start_with_a_new_port_says_where_to_move_the_data(tmp_path):
     with Cluster(tmp_path, 1) as cluster:
         host = cluster.hosts[0]
         (port,) = free_ports(1)
@@ -138,7 +137,7 @@ def test_start_with_a_new_port_prints_the_command_that_moves_the_data(tmp_path):
         refused = host.raftctl("start")
         (line,) = refused.stderr.decode().splitlines()
         assert refused.returncode == 2 and os.listdir(parent) == [str(previous)]
-        subprocess.run(re.search("mv -T [^;]+", line)[0], shell=True, check=True)
+        os.rename(*re.search(r"still in (.+); move it to (.+) \(see", line).groups())
         warnings = host.raftctl("check-config").stderr.decode()
         assert f"was tcp://127.0.0.1:{previous} at the last start" in warnings
         host.start()

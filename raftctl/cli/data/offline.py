@@ -91,7 +91,7 @@ def find_node(options: argparse.Namespace) -> NodeConfig:
     loaded = load_as_started(options)
     hint = unit_file.changed_port_hint(loaded)
     if hint:
-        raise UsageError(unit_file.explain_move(loaded, hint))
+        raise UsageError(f"{loaded.path}: {hint}")
     return pick(loaded, options.node)
 
 

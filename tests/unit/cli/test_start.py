@@ -217,9 +217,9 @@ def test_start_refuses_to_leave_data_behind_in_the_old_directory(supervisor, tmp
     (old / "instance").write_text("")
     capfd.readouterr()
     assert run(new) == 2
-    assert f"mv -T '{old}' {new}" in capfd.readouterr().err
+    assert f"now {new}, but the data is still in {old};" in capfd.readouterr().err
     assert run(new, serviceName="other") == 2
-    assert "systemctl stop raftctl.service && mv" in capfd.readouterr().err
+    assert f"still in {old};" in capfd.readouterr().err
     assert (run(old), len(supervisor.calls)) == (0, 2)
     old.rename(new)
     assert run(new) == 0

@@ -288,7 +288,7 @@ def test_daemon_is_found_until_its_data_is_moved(file, tmp_path, monkeypatch):
     )
     host = SystemdHost(True, booted=str(tmp_path), systemctl=("true",))
     for run in (check_config.run, lambda options: rolling_restart.restart(options, host)):
-        with pytest.raises(UsageError, match=f"stop raftctl.service && mv -T {previous} {new}; then"):
+        with pytest.raises(UsageError, match=f"now {new}, but the data is still in {previous};"):
             run(options)
     (new / "instance").write_text("")
     assert client.find(options).endpoints == (("unix", str(new / "command.sock")),)
@@ -304,7 +304,7 @@ def test_port_change_is_refused_before_a_restart(file, tmp_path):
     )
     host = SystemdHost(True, booted=str(tmp_path), systemctl=("true",))
     for run in (check_config.run, lambda options: rolling_restart.restart(options, host)):
-        with pytest.raises(UsageError, match=f"mv -T {tmp_path}/8089 {tmp_path}/8090; then"):
+        with pytest.raises(UsageError, match=f"still in {tmp_path}/8089; move it to {tmp_path}/8090 "):
             run(options)
 
 

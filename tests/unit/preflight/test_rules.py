@@ -216,7 +216,7 @@ def test_the_user_of_the_service_is_not_given_the_directory_that_hides_a_script(
 @pytest.mark.parametrize(
     ("names", "advice"),
     [
-        (["instance", "log/", "raftctl.log", "lost+found/", "old.Ab12Cd/"], "chown -R daemon"),
+        (["instance", "log/", "raftctl.log", "lost+found/", "old.Ab12Cd/"], "change its owner"),
         (["instance", "log/", "redis/"], 'another "dataDir"'),
         (["redis/"], 'another "dataDir"'),
         (["lost+found/"], None),

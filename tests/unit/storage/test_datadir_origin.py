@@ -1,4 +1,4 @@
-"""The data that a port change would leave behind is found, and the suggested commands move it."""
+"""The data that a port change would leave behind is found, and data can be moved aside."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from raftctl.storage.datadir_origin import (
     Origin,
     find_orphaned,
     move_aside_command,
-    move_command,
     read_origin,
     write_origin,
 )
@@ -98,14 +97,9 @@ def test_recover_and_restore_are_refused_until_the_data_is_moved(tmp_path, chang
     options = argparse.Namespace(config=changed_port, node=None)
     with pytest.raises(UsageError) as caught:
         find_node(options)
-    assert move_command(str(previous), str(new)) in str(caught.value)
+    assert f"still in {previous}; move it to {new} (see: raftctl help " in str(caught.value)
     previous.rename(new)
     assert find_node(options).data_dir == str(new)
-
-
-def test_move_command_copies_to_a_mount_point():
-    """`mv -T` would fail with EBUSY."""
-    assert move_command("/a b", "/proc") == f"cp -aT '/a b/' /proc/ && {move_aside_command('/a b')}"
 
 
 def instance_after_start(path, fresh):
@@ -126,13 +120,3 @@ def test_moving_data_aside_keeps_the_directory_itself_and_can_be_repeated(tmp_pa
         subprocess.run(move_aside_command(str(path)), shell=True, check=True)
     assert path.samefile(disk) and (disk / "lost+found").is_dir()
     assert sorted(instance_after_start(old, "none") for old in disk.glob("old.*")) == ["i1", "i2"]
-
-
-@pytest.mark.parametrize("former, path", [("link", "sub/plain"), ("plain", "link")])
-def test_the_command_that_moves_data_follows_symlinks(tmp_path, former, path):
-    (tmp_path / "disk").mkdir()
-    (tmp_path / "link").symlink_to("disk")
-    instance_after_start(tmp_path / former, "i1")
-    subprocess.run(move_command(str(tmp_path / former), str(tmp_path / path)), shell=True, check=True)
-    assert (tmp_path / "link").is_symlink() and not (tmp_path / former / "instance").exists()
-    assert instance_after_start(tmp_path / path, "none") == "i1"

@@ -212,7 +212,9 @@ def test_new_data_directory_is_refused_until_the_data_is_moved(world):
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(new)})
     with pytest.raises(NotAllowed) as caught:
         world.install()
-    assert f"&& mkdir -p {new.parent} && mv -T '{previous}' {new}; then try again" in str(caught.value)
+    assert f"now {new}, but the data is still in {previous}; move it (see: raftctl help data" in str(
+        caught.value
+    )
     assert world.calls() == []
     new.parent.mkdir()
     previous.rename(new)
@@ -234,7 +236,7 @@ def install_with_data(world, data, **keys):
 def test_force_never_starts_a_member_empty_because_its_file_has_moved(world, how):
     new = install_with_data(world, world.directory / "data", dataDir="data")
     {"move": os.rename, "copy": shutil.copy, "link": os.symlink}[how](world.config, new)
-    with pytest.raises(NotAllowed, match=f"mv -T {world.directory}/data {new.parent}/data;"):
+    with pytest.raises(NotAllowed, match=f"now {new.parent}/data, but .* in {world.directory}/data;"):
         world.install(config=str(new), force=True)
     (world.directory / "data").rename(new.parent / "data")
     assert world.install(config=str(new), force=True) == 0
@@ -265,8 +267,8 @@ def test_force_replaces_the_service_of_another_cluster(world):
         ([], ["lost+found/", "old.Ab12Cd/"], True),
     ],
 )
-@pytest.mark.parametrize("is_linked", [False, True], ids=["mv", "cp"])
-def test_no_command_moves_data_from_or_to_a_shared_directory(world, in_previous, in_new, is_moved, is_linked):
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_no_hint_moves_data_from_or_to_a_shared_directory(world, in_previous, in_new, is_moved, is_linked):
     previous = world.directory / "previous"
     new = world.directory / "new"
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(previous)})
@@ -279,7 +281,7 @@ def test_no_command_moves_data_from_or_to_a_shared_directory(world, in_previous,
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(new)})
     with pytest.raises(NotAllowed) as caught:
         world.install()
-    assert bool(re.search("&& (mv|cp) ", str(caught.value))) == is_moved
+    assert ("; move it " in str(caught.value)) == is_moved
 
 
 def test_data_move_is_suggested_before_removing_the_old_unit(world):
@@ -290,7 +292,7 @@ def test_data_move_is_suggested_before_removing_the_old_unit(world):
     previous.mkdir(0o711)
     (previous / "instance").write_text("")
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(new), "serviceName": "other"})
-    with pytest.raises(NotAllowed, match=f"stop {world.unit.name} && mv -T {previous} {new}; then try again"):
+    with pytest.raises(NotAllowed, match=f"now {new}, but the data is still in {previous};"):
         world.install()
     previous.rename(new)
     with pytest.raises(NotAllowed, match=f"disable --now {world.unit.name} && rm -f {world.unit} "):
@@ -311,7 +313,7 @@ def test_new_port_is_refused_until_the_data_is_moved(world, monkeypatch, force):
     (previous / "instance").touch()
     write_origin(str(previous), Origin(world.config, "tcp://localhost:8089"))
     write_config(world.directory, {**SINGLE, "address": "tcp://localhost:8090", "dataDir": str(new)})
-    with pytest.raises(NotAllowed, match=f"stop {world.unit.name} && mv -T {previous} {new}; "):
+    with pytest.raises(NotAllowed, match=f"still in {previous}; move it to {new} "):
         world.install(now=True, force=force)
     assert world.calls() == []
     previous.rename(new)
@@ -326,7 +328,7 @@ def test_orphaned_data_is_detected_after_a_port_change(world):
     (present / "instance").write_text("")
     write_origin(str(present), Origin(world.config, "tcp://localhost:8090"))
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(world.directory / "new")})
-    with pytest.raises(NotAllowed, match=f"mv -T {present} {world.directory}/new; then try again"):
+    with pytest.raises(NotAllowed, match=f"now {world.directory}/new, but the data is still in {present};"):
         world.install()
 
 
@@ -746,10 +748,10 @@ def test_unwritable_data_gets_a_warning(world, capsys):
     data.mkdir(0o711)
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(data)})
     world.install(run_as=OTHER_USER)
-    assert "chown" not in capsys.readouterr().err, "it is still empty"
+    assert "its owner" not in capsys.readouterr().err, "it is still empty"
     (data / "instance").write_text("")
     world.install(run_as=OTHER_USER)
-    assert f"stop the service, then run: chown -R {OTHER_USER} '{data}'" in capsys.readouterr().err
+    assert f"{OTHER_USER} must write to it; change its owner (see: raftctl help" in capsys.readouterr().err
 
 
 def test_inaccessible_parent_directory_gets_a_warning(world, capsys):
