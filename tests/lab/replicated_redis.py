@@ -1,8 +1,8 @@
 """Debian's Redis with its recipe, for `replication`."""
 
 from replicated import PASSWORD, Database
+from replicated_redis_steps import CLI, STEPS
 
-_CLI = f"REDISCLI_AUTH={PASSWORD} redis-cli -e"
 _READ_COPY = """\
 d=$(mktemp -d) && ln -s {path} $d/dump.rdb
 redis-server --port 0 --unixsocket $d/socket --dir $d --save '' > /dev/null &
@@ -30,17 +30,18 @@ class Redis(Database):
     unsynced_s = 3.0
 
     start = "systemctl enable --now redis-server"
-    seed = f"{_CLI} sadd writes 0"
+    seed = f"{CLI} sadd writes 0"
     set_up = f"(umask 077; echo {PASSWORD} > /etc/raftctl/redis.password) && /root/redis/setup"
     undo = "/root/redis/setup undo"
     erase = "rm -r /var/lib/redis/*"
-    promote_by_hand = f"{_CLI} replicaof no one"
+    promote_by_hand = f"{CLI} replicaof no one"
     deny_room = "mount -t tmpfs -o size=4k none /var/backups && head -c 4096 /dev/zero > /var/backups/filler"
     restore_room = '[ "$(ls -A /var/backups)" = filler ] && umount -l /var/backups'
     log = "grep -vE 'Connecting to MASTER 127|sync started|Error condition' /var/log/redis/*.log | tail -n 25"
+    steps = STEPS
 
     def add(self, value):
-        return f"{_CLI} sadd writes {value}"
+        return f"{CLI} sadd writes {value}"
 
     def fill(self, megabytes):
         return _FILL.format(megabytes=megabytes)
