@@ -1,0 +1,220 @@
+"""The steps of `replication` that are only for PostgreSQL."""
+
+import shlex
+
+from hosts import HOSTS, expect
+from replicated import PASSWORD, installs
+from replication_steps import RAFTCTL_PIDS, no_interruption, recover, roles
+from support.man_pages import display
+
+H1, H2, WITNESS = HOSTS
+AS_POSTGRES = "setpriv --reuid postgres --regid postgres --init-groups --reset-env"
+VERSION = "$(ls /usr/lib/postgresql)"
+BIN = f"/usr/lib/postgresql/{VERSION}/bin"
+CONF = f"/etc/postgresql/{VERSION}/main"
+DATA = f"/var/lib/postgresql/{VERSION}/main"
+SETUP = "/root/postgres-replica/setup"
+_SPY = '#!/bin/sh\necho "$*" >> /run/arguments\nexec "$0.real" "$@"\n'
+# Runs a program until it has written something, freezes it, and says so.
+_STALL = """\
+#!/bin/sh
+case "$*" in *postgresql*main*) ;; *) exec "$0.real" "$@" ;; esac
+"$0.real" "$@" & sleep 0.1; kill -STOP $!; touch /run/postgresql/stalled; wait $!
+"""
+
+
+def sql(*statements):
+    """Return a command that runs statements on the local server."""
+    options = " ".join(f"-c {shlex.quote(each)}" for each in statements)
+    return f"(cd / && {AS_POSTGRES} psql -XAtq -v ON_ERROR_STOP=1 {options})"
+
+
+def agent(site, host, words, variables="", status=0):
+    return site.run(host, f"{variables} /etc/raftctl/postgres-agent {words} 2>&1", status).rpartition("\n")[2]
+
+
+def wrap(site, host, program, script):
+    """Replace a program with a script, which finds the original in "$0.real"."""
+    site.lab.write(host, {"wrapper": (script, 0o755)})
+    site.run(host, f"mv {program} {program}.real && mv /etc/raftctl/wrapper {program} && sync -f /etc")
+
+
+def discard_wal(site):
+    site.run(site.primary, sql(*["create temp table t (); drop table t", "select pg_switch_wal()"] * 8))
+    site.run(site.primary, sql("checkpoint", "checkpoint"))
+
+
+def debian_tools(site):
+    """Debian's tools and files work. None starts a primary, and a package upgrade loses nothing."""
+    primary, replica = roles(site)
+    control = f"pg_ctlcluster {VERSION} main"
+    for host, state in (primary, "online"), (replica, "online,recovery"):
+        expect(site.run(host, "pg_lsclusters -h").split()[3] == state, f"pg_lsclusters is wrong on {host}")
+    with no_interruption(site):
+        site.run(primary, f"{control} reload && logrotate -f /etc/logrotate.d/postgresql-common")
+        site.run(replica, f"""echo "SITE = 'lab'" >> {CONF}/environment""")
+        site.run(replica, f"""sed -i "s/ = '/ = '-o -cwork_mem=5MB /" {CONF}/pg_ctl.conf && {SETUP}""")
+        site.run(
+            replica, f"{control} restart && grep -z ^SITE=lab /proc/$(cat /run/postgresql/*.pid)/environ"
+        )
+        expect(site.run(replica, sql("show work_mem")) == "5MB", "pg_ctl.conf has no effect")
+        site.settle()
+    # In a pause, raftctl would not demote a primary.
+    for restart in (
+        f"{AS_POSTGRES} {control} stop && sleep 2 && ! pgrep -x postgres && {AS_POSTGRES} {control} start",
+        f"sed -i 's/-p [^ ]*postgres//' {CONF}/pg_ctl.conf && {control} stop && {control} start && {SETUP}",
+    ):
+        site.run(WITNESS, "raftctl pause")
+        site.run(site.primary, f"cd / && {restart}")
+        expect(site.values(site.primary) and not site.primaries(), "a database has started as a primary")
+        site.run(WITNESS, "raftctl resume")
+        recover(site)
+    site.run(site.primary, f"dpkg-reconfigure -f noninteractive postgresql-{VERSION}")
+    recover(site)
+
+
+def wal_gone(site):
+    """A replica that has missed too much WAL copies the database again, as does one without any files."""
+    _, replica = roles(site)
+    identity = f"stat -c %i {DATA}"
+    before = site.run(replica, identity)
+    with no_interruption(site):
+        site.run(replica, f"systemctl stop {site.database.unit}")
+        discard_wal(site)
+        site.run(replica, f"systemctl start {site.database.unit}")
+        recover(site)
+        expect(site.run(replica, identity) != before, "the primary still had the WAL")
+        site.run(replica, f"systemctl stop {site.database.unit} && rm -r {DATA}/*")
+        recover(site)
+    site.run(replica, f"! ls -d {DATA}.*")
+
+
+def interrupted(site):
+    """A save, a rewind and a copy are completed after raftctl is killed, or the host loses its power."""
+    for program, has_power in (
+        ("/usr/bin/cp", True),
+        (f"{BIN}/pg_rewind", False),
+        (f"{BIN}/pg_basebackup", True),
+    ):
+        primary, replica = roles(site)
+        wrap(site, primary, program, _STALL)
+        site.isolate(primary)
+        site.served_by(replica)
+        if "basebackup" in program:
+            site.primary = replica
+            discard_wal(site)
+        site.heal()
+        site.wait(program, lambda host=primary: site.succeeds(host, "test -e /run/postgresql/stalled"))
+        site.run(primary, f"mv {program}.real {program} && rm /run/postgresql/stalled && sync -f /etc")
+        if has_power:
+            site.run(primary, f"kill -KILL {RAFTCTL_PIDS}")
+        else:
+            site.power_off(primary)
+        expect(recover(site, may_lose=True), "the isolated primary took no writes")
+        site.run(primary, f"! ls -d {DATA}.*")
+
+
+def _make_synchronous(site):
+    setting = shlex.quote(display("raftctl-recipes.7", "synchronous_standby_names"))
+    site.on(site.servers, f"echo {setting} >> {CONF}/postgresql.conf && systemctl reload postgresql")
+
+
+@installs
+def synchronous(site):
+    """With the manual's setting, no failover loses a write. Three servers keep serving without one."""
+    site.install(HOSTS)
+    _make_synchronous(site)
+    for fail in site.power_off, site.isolate, lambda host: site.signal_database(host, "KILL"):
+        primary, (behind, current) = site.primary, site.replicas
+        site.block(behind)
+        site.write_for(1)
+        fail(primary)
+        site.unblock()
+        site.served_by(behind, current)
+        recover(site, may_copy=True)
+    site.install()
+    _make_synchronous(site)
+    site.run(WITNESS, f"raftctl transfer {H2}")
+    recover(site)
+    site.block(H1)
+    site.power_off(H2)
+    site.unblock()
+    site.wait("the promotion", lambda: site.is_primary(H1))
+    recover(site, may_copy=True)
+
+
+@installs
+def twins(site):
+    """Two promotions at the same offset are different histories, though their timelines have one number."""
+    site.prepare()
+    site.follow_recipe()
+    agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
+    site.wait("the replica", lambda: site.values(H2))
+    agent(site, H1, "demote")
+    site.run(H1, f"systemctl start {site.database.unit}")
+    histories = set()
+    for host in H2, H1:
+        histories.add(agent(site, host, "promote", f"RAFTCTL_PROMOTION={host}").split()[1])
+        site.run(host, site.database.add(host[1:]))
+    expect(len(histories) == 2 and len({each.split("-")[0] for each in histories}) == 1, str(histories))
+    agent(site, H2, "demote")
+    site.run(H2, f"systemctl start {site.database.unit}")
+    agent(site, H2, f"follow {H1}", status=1)
+    expect(site.values(H2) == {0, 2}, "the data was discarded without permission")
+    agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
+    site.wait("the primary's data", lambda: site.values(H2) == {0, 1})
+
+
+@installs
+def setup_refusals(site):
+    """`setup` changes nothing if it would expose the data, or could not copy it."""
+    site.prepare()
+    site.run(H1, "raftctl recipe postgres-replica /root/postgres-replica")
+    state = f"cat /run/postgresql/*.pid; grep -r . {CONF}; ls /etc/raftctl /usr/local/lib /etc/systemd/system"
+
+    def expect_refusal(cause, reason, repair):
+        site.run(H1, cause)
+        before = site.run(H1, state)
+        output = site.run(H1, f"{SETUP} 2>&1", 1)
+        expect(reason in output, f"setup does not say why: {output}")
+        expect(site.run(H1, state) == before, "setup has changed the host")
+        site.run(H1, repair)
+
+    expect_refusal("true", "put a password", f"echo {PASSWORD} > /etc/raftctl/postgres.password")
+    rules = f"{CONF}/pg_hba.conf"
+    expect_refusal(f"echo host all all all trust >> {rules}", "without a password", f"sed -i '$d' {rules}")
+    space = "install -d -o postgres /srv/space && " + sql("create tablespace space location '/srv/space'")
+    expect_refusal(space, "tablespaces", sql("drop tablespace space"))
+    expect_refusal(sql("create role raftctl"), "in use", sql("drop role raftctl"))
+    expect_refusal(f"pg_createcluster {VERSION} other", "name one", f"pg_dropcluster {VERSION} other")
+    expect_refusal(f"chown root {DATA}/..", "ordinary directory", f"chown postgres {DATA}/..")
+    site.run(H1, SETUP)
+    expect(site.values(H1) == {0} and site.is_primary(H1), "the data is gone, or read-only")
+
+
+@installs
+def setup_secrets(site):
+    """Nobody can see the password, and root follows no link that postgres has made."""
+    site.prepare()
+    secret = "a \\very: 'odd' $password"
+    for host in site.servers:
+        for program in "/usr/bin/setpriv", "/usr/bin/sed", "/usr/bin/setsid":
+            site.run(host, "install -m 666 /dev/null /run/arguments")
+            wrap(site, host, program, _SPY)
+    site.on(site.servers, sql("alter system set log_statement = 'all'", "select pg_reload_conf()"))
+    site.run(H1, "install -m 600 /dev/null /root/planted")
+    for name in "conf.d/raftctl.conf", "raftctl.pgpass":
+        site.run(H1, f"{AS_POSTGRES} ln -s /root/planted {CONF}/{name}")
+    site.on(site.servers, f"printf '%s\\n' {shlex.quote(secret)} > /etc/raftctl/postgres.password")
+    site.on(site.servers, f"raftctl recipe postgres-replica /root/postgres-replica && {SETUP}")
+    site.run(H1, "test ! -s /root/planted")
+    agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
+    site.wait("the replica", lambda: site.values(H2))
+    site.run(H2, f"cd / && psql -w -h {H1} -U raftctl postgres -c '' 2>&1 | grep 'no password supplied'")
+    for host in site.servers:
+        site.run(host, "grep -q psql /run/arguments && ! grep -r very: /run/arguments /var/log")
+        readable = site.run(host, "runuser -u nobody -- grep -rlsE 'very.?: .odd' /etc /var/lib", None)
+        expect(not readable, f"anyone can read the password in {readable}")
+
+
+STEPS = (debian_tools, wal_gone, interrupted, synchronous, twins, setup_refusals, setup_secrets)
