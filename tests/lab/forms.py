@@ -18,7 +18,7 @@ INSTALL = {
     "checkout": "ln -s /opt/files/raftctl.py /usr/local/bin/raftctl",
     "wheel": "cd /opt/files && python3 -m venv --without-pip /opt/raftctl && "
     '/opt/raftctl/bin/python "$(ls pip-*.whl)/pip" install --no-index raftctl-*.whl && '
-    "ln -s /opt/raftctl/bin/raftctl /usr/local/bin/",
+    "ln -s /opt/raftctl/bin/raftctl /usr/local/bin/ && cp -rs /opt/raftctl/share/man /usr/local/share/",
 }
 _SOURCES = ("LICENSE", "README.md", "man", "pyproject.toml", "raftctl", "raftctl.py", "units")
 
