@@ -247,6 +247,11 @@ class LeaderReply(NamedTuple):
     leader: str
 
 
+class PromoteRequest(NamedTuple):
+    member: str
+    offer: str  # from that member's database in the status that the operator has seen
+
+
 class FencedRequest(NamedTuple):
     member: str
 
@@ -367,6 +372,7 @@ UPGRADE = ApiAction("upgrade", Empty, UpgradeReply, Trait.AUDITED)
 TRANSFER = ApiAction(
     "transfer", TransferRequest, LeaderReply, Trait.AUDITED, max_timeout_ms=MAX_SWITCHOVER_MS
 )
+PROMOTE = ApiAction("promote", PromoteRequest, LeaderReply, Trait.AUDITED, max_timeout_ms=MAX_SWITCHOVER_MS)
 RERUN = ApiAction("rerun", Empty, LeaderReply, Trait.AUDITED)
 RELOAD = ApiAction("reload", Empty, Empty, Trait.AUDITED, Trait.ALWAYS_SERVED)
 FENCED = ApiAction("fenced", FencedRequest, FencedReply, Trait.AUDITED)

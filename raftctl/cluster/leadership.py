@@ -2,7 +2,7 @@
 
 `takeover.py` decides when a leader may start its resources, and `switchover.py` sequences a planned move.
 This module also passes the host's `Eligibility` to the core, and starts a switchover when a healthier host is
-available.
+available. With a replicated database, `promotion.py` has a say in all of these.
 """
 
 from __future__ import annotations
@@ -12,15 +12,16 @@ from typing import Callable
 from raftctl.cluster.applier import Applier
 from raftctl.cluster.follower_runs import SharedFollowerRuns
 from raftctl.cluster.maintenance import PauseContext, Pauses
+from raftctl.cluster.promotion import PromotionContext, Promotions
 from raftctl.cluster.requests import ClientRequests, NodeRequest, NodeRequestHandler, NodeResponse, refuse
 from raftctl.cluster.switchover import Switchovers
-from raftctl.cluster.takeover import NO_RECORD, LeaderView, Takeover
+from raftctl.cluster.takeover import BEFORE_GATE, NO_RECORD, LeaderView, Takeover, TakeoverPlan
 from raftctl.cluster.visible_state import SilentHost, Wait
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.follower import wait_ns
 from raftctl.failover.model import Eligibility, Notice, Report, State
 from raftctl.failover.notices import decode_notice, encode_notice
-from raftctl.kv.takeover_record import Pause, Record
+from raftctl.kv.takeover_record import Pause, Record, encode_done
 from raftctl.raft.core import Core
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import LEADER, Decision, EligibilityChanged, Move, Proposed, Rejected, Resigned, View
@@ -33,7 +34,9 @@ from raftctl.util.refusals import Refusal, RefusalReason
 RESIGN_NS = 2_000_000_000
 # How often a leader with a health problem looks for a healthier successor.
 _SUCCESSOR_POLL_NS = 250_000_000
-# The minimum interval between such switchovers, in case one is aborted.
+# How often a leader at the gate of `promotion.py` checks its deadlines.
+_GATE_POLL_NS = 50_000_000
+# The minimum interval between health-based switchovers, in case one is aborted.
 _SWITCHOVER_RETRY_NS = 2_000_000_000
 # How long the only host with a running copy waits to be made the first leader. Its checks must pass first.
 _HANDOVER_NS = 15_000_000_000
@@ -70,6 +73,7 @@ class LeaderRole:
         switchovers: Switchovers,
         pauses: Pauses,
         confirmations: FenceConfirmations,
+        promotions: Promotions,
         delay: int,
         report: Callable[[View | None, bytes], None],
         needs_proof: bool = False,
@@ -88,6 +92,7 @@ class LeaderRole:
         self._own = own
         self._report = report
         self._pauses = pauses
+        self._promotions = promotions
         self._takeover = Takeover(own, delay, self._name, needs_proof=needs_proof, last_ack=core.last_ack)
         self.follower_runs = SharedFollowerRuns(core, applier, requests)
         self._resign_by: Instant | None = None
@@ -201,6 +206,8 @@ class LeaderRole:
     def _update_eligibility(self, now: Instant) -> Instant | None:
         """Tell the core whether this host may lead. Return when to call again, or None."""
         rating = self._rate()
+        if rating.may_lead and (objection := self._promotions.objection):
+            rating = EligibilityChanged(False, objection, _PENALTIES[Eligibility.INELIGIBLE])
         is_stable = rating.may_lead and not rating.penalty and self._core.view().leader is not None
         if not is_stable or self._preempt_delay_ns is None:
             self._preempt_at = None
@@ -331,6 +338,40 @@ class LeaderRole:
         cause = report.cause if report and report.eligibility is Eligibility.INELIGIBLE else None
         return describe(cause) if cause else ""
 
+    @property
+    def _start_refusal(self) -> Refusal | None:
+        """Why this leader's resources will not start, if that is certain."""
+        failure = self.failure
+        return (
+            Refusal(RefusalReason.START_FAILED, detail=failure) if failure else self._promotions.own_refusal
+        )
+
+    def _advance_promotions(self, now: Instant) -> Instant | None:
+        core = self._core
+        is_leader = core.role == LEADER
+        leadership = LeaderView(core.term, core.led_since, self._is_current, pause=self._pause)
+        context = PromotionContext(
+            self._record,
+            self._takeover.local_report or Report(),
+            self.is_paused,
+            is_holding=self._takeover.is_holding(self._record, leadership if is_leader else None),
+            is_authoritative=is_leader and self._is_authoritative(now),
+            is_willing=self._rate().may_lead and not core.is_stopping(self._own),
+        )
+        due = self._promotions.advance(now, context)
+        for token, response in self._promotions.answer_choices(now):
+            self._respond(token, response)
+        return due
+
+    def _pass_gate(self, now: Instant, plan: TakeoverPlan, leadership: LeaderView) -> TakeoverPlan:
+        """Return the plan that opens this leader's record, if its database may be promoted."""
+        blocker, newer = self._promotions.pass_gate(now)
+        if not blocker:
+            return self._takeover.decide(now, self._record, leadership._replace(must_claim=False))
+        if newer and not self._switchovers.is_busy:
+            self._switchovers.request(0, newer, blocker, None)
+        return plan._replace(blocker=blocker, due=now.plus(_GATE_POLL_NS))
+
     def _advance_follower_runs(self, now: Instant) -> None:
         report = self._takeover.local_report
         if report:
@@ -343,7 +384,7 @@ class LeaderRole:
             self.wait is None
             and not self._switchovers.is_busy
             and self._core.role == LEADER
-            and (self.has_started or bool(self.failure))
+            and (self.has_started or bool(self._start_refusal))
         )
         context = PauseContext(
             self._record,
@@ -363,6 +404,7 @@ class LeaderRole:
             self._switchovers.is_busy
             or self._switchovers.awaits_successor
             or self._pauses.is_busy
+            or self._promotions.is_busy
             or bool(self._confirmations.queue)
             or self._resign_by is not None
         )
@@ -422,6 +464,9 @@ class LeaderRole:
         if self._confirmations.queue:
             self._check_confirmations(now)
         self._advance_follower_runs(now)
+        # An unused one still needs a call to notice that.
+        has_database = self._promotions.is_used or self._promotions.status is not None
+        sample_at = self._advance_promotions(now) if has_database else None
         self._advance_pauses(now)
         preempt_at = self._update_eligibility(now)
         poll_at = self._hand_over(now) or self._switch_to_healthier_host(now)
@@ -432,10 +477,14 @@ class LeaderRole:
                 self.has_resigned = True
                 self._core.step(now, Resigned("its supervisor is gone") if self._is_orphaned else Resigned())
         pause = self._pause._replace(is_on=self._pauses.is_on_or_proposed(self._pause))
-        for rejected in self._switchovers.advance(now, self._core, self._takeover, self._record, pause):
+        for rejected in self._switchovers.advance(
+            now, self._core, self._takeover, self._record, pause, self._promotions
+        ):
             self._requests.reject(rejected)
         due = self._take_over(now, yield_reason, stops=stops)
-        return min(filter(None, (due, poll_at, preempt_at)), default=None)
+        if has_database:
+            self._promotions.publish(now)
+        return min(filter(None, (due, poll_at, preempt_at, sample_at)), default=None)
 
     def _take_over(self, now: Instant, yield_reason: str, *, stops: bool) -> Instant | None:
         """Execute the current `TakeoverPlan`: update `index` and `wait`, and send any proposal or notice."""
@@ -456,14 +505,18 @@ class LeaderRole:
                 self._find_unheard(),
                 # A former member has no address to pass to the script.
                 self._fence_timeout_ns if self._core.configuration.find(self._record.instance) else 0,
+                self._promotions.has_database,
             )
         plan = self._takeover.decide(now, self._record, leadership)
+        is_long = is_ready and plan.blocker != BEFORE_GATE
+        if leadership and plan.is_at_gate:
+            plan = self._pass_gate(now, plan, leadership)
         self.index = plan.record
         silent = self._host_of(self._record) if plan.fence else None
         member = self._core.configuration.find(plan.emergency)
         emergency = member.address if member else ""
         self.wait = (
-            Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent, plan.probe, emergency)
+            Wait(plan.blocker, plan.until, is_long, plan.needs_proof, silent, plan.probe, emergency)
             if plan.blocker
             else None
         )
@@ -472,12 +525,16 @@ class LeaderRole:
         # A `lead` command that connects later opens a record, but does not reset the flag.
         self.has_started = is_leader and (self.has_started or self._runs_under(plan.record))
         if leadership:
-            responses = self._switchovers.take_responses(has_started=self.has_started, failure=self.failure)
+            responses = self._switchovers.take_responses(
+                has_started=self.has_started, failure=self._start_refusal
+            )
             for token, response in responses:
                 self._requests.complete(token, response)
         if plan.report:
             self._report(view, encode_notice(plan.notice, plan.report))
         if plan.propose:
+            if self._promotions.has_database and plan.propose == encode_done(self._record.index):
+                self._promotions.before_close(now)
             self._core.step(now, Proposed(0, TAKEOVER, plan.propose))
         return min(filter(None, (plan.due, self._switchovers.due(), self._resign_by)), default=None)
 

@@ -33,6 +33,7 @@ class NodeSettings(NamedTuple):
     log_bytes: int = LOG_BYTES  # log growth between snapshots
     compare_every_ns: int = EVERY_NS  # time between consistency checks
     fence_timeout_ns: int = 0  # 0: there is no fence script
+    max_lag_ns: int = 0  # 0: this host has no replicated database
 
 
 class Ports(Protocol):

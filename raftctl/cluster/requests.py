@@ -62,6 +62,7 @@ class RequestKind(enum.IntEnum):
     FENCED = 9  # the name of a host that an operator confirms to be off
     PAUSE = 10  # see `encode_pause_request` -> the host that has the resources
     CONFIRM = 11  # empty -> nothing, once a quorum has confirmed the leader (P2.7); waits for no disk
+    PROMOTE = 12  # see `encode_choice` -> nothing, once the choice is in the log
 
 
 READS_AND_WRITES = (RequestKind.PROPOSE, RequestKind.READ, RequestKind.CONFIRM)

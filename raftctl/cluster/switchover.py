@@ -10,6 +10,8 @@ a failed stop; the next leader then waits for proof that the resources are gone.
 The leader's view of a member can be stale: the member may have just started or been undrained. A TRANSFER
 that names a successor therefore waits up to one election max for it before changing anything.
 
+With a replicated database, a switchover first waits for the successor's database (`promotion.py`).
+
 A TAKEN_OVER request completes when the new leader's resources have started. A RERUN request is a switchover
 to the leader itself: it stops the resources and starts them again under a new takeover record.
 """
@@ -18,6 +20,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftctl.cluster.promotion import CatchUp, Promotions
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.cluster.requests import NodeRequest, NodeRequestHandler, NodeResponse, RequestKind, refuse
 from raftctl.failover.causes import Cause, Reason
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
 # Added to the stop timeout, to allow for killing processes and committing the record.
 SLACK_NS = 10_000_000_000
 _LOST = Refusal(RefusalReason.LEADERSHIP_LOST)
+_NOT_ELIGIBLE = (RefusalReason.SUCCESSOR_INELIGIBLE, RefusalReason.NO_SUCCESSOR)
 _BY_OPERATOR = "switchover requested by an operator"
 _RERUN = "resource restart requested by an operator"
 _TRANSFER = Cause(Reason.TRANSFER, "an operator")
@@ -64,6 +68,7 @@ class _Queued(NamedTuple):
     cause: Cause | None
     may_wait: bool = False  # whether to wait for `to` to become ready
     until: Instant | None = None  # the deadline of that wait, once it has started
+    catch_up: CatchUp | None = None  # the wait for its database
 
 
 class _Current(NamedTuple):
@@ -144,7 +149,13 @@ class Switchovers(NodeRequestHandler):
         return self._current is not None and (self._current.token != 0 or is_drain)
 
     def advance(
-        self, now: Instant, core: Core, takeover: Takeover, record: Record, pause: Pause
+        self,
+        now: Instant,
+        core: Core,
+        takeover: Takeover,
+        record: Record,
+        pause: Pause,
+        promotions: Promotions,
     ) -> list[Rejected]:
         """Continue the current switchover or start the next one, and return the rejected requests."""
         if not (self._current or self._queue or self._waiting or self._watchers):
@@ -155,11 +166,21 @@ class Switchovers(NodeRequestHandler):
         for queued in self._queue:
             refusal = self._check(now, core, queued.to, record, pause)
             until = queued.until or now.plus(self._wait_ns)
+            to = queued.to
+            if refusal is None and to != self._own and promotions.is_serving:
+                result = promotions.catch_up(now, queued.catch_up, to)
+                if isinstance(result, CatchUp):
+                    self._waiting.append(queued._replace(catch_up=result, may_wait=False, until=result.until))
+                    continue
+                if isinstance(result, Refusal):
+                    refused.append(Rejected(queued.token, result))
+                    continue
+                to = result
+            elif refusal and refusal.reason in _NOT_ELIGIBLE:
+                refusal = promotions.explain(to) or refusal
             if refusal is None:
                 limit = takeover.local_report.stop_limit_ns if takeover.local_report else 0
-                self._current = _Current(
-                    queued.token, queued.to, core.term, now.plus(limit + SLACK_NS), queued.why
-                )
+                self._current = _Current(queued.token, to, core.term, now.plus(limit + SLACK_NS), queued.why)
                 self.cause = queued.cause
             elif (
                 queued.may_wait
@@ -224,13 +245,13 @@ class Switchovers(NodeRequestHandler):
         deadline = self._current.deadline if self._current and not self._current.is_transferring else None
         return min(filter(None, (deadline, *[queued.until for queued in self._waiting])), default=None)
 
-    def take_responses(self, *, has_started: bool, failure: str) -> list[tuple[int, NodeResponse]]:
+    def take_responses(self, *, has_started: bool, failure: Refusal | None) -> list[tuple[int, NodeResponse]]:
         """Answer the clients that wait for this leader's resources, once they have started or failed."""
         if not self._watchers or not (has_started or failure):
             return []
         response = NodeResponse(None, 0, self._own.encode("ascii"))
         if failure:
-            response = refuse(Refusal(RefusalReason.START_FAILED, detail=failure))
+            response = refuse(failure)
         responses = [(token, response) for token in self._watchers]
         self._watchers.clear()
         return responses

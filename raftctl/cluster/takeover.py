@@ -75,6 +75,8 @@ STALL_GRACE_NS = 700_000_000
 FENCE_MARGIN_NS = 2_000_000_000
 # A placeholder for the latest record in a cluster that has never started any resources.
 NO_RECORD = Record(0, 0, "", 0, 0, done=True)
+# The blocker of a leader with a database, between its wait and its claim.
+BEFORE_GATE = "the database has yet to be chosen"
 
 
 class TakeoverState(enum.Enum):
@@ -159,6 +161,7 @@ class LeaderView(NamedTuple):
     `silence_ns`: how long the host of the latest record is known to have been silent before the election.
     `unheard`: before the first record, a server that has not acknowledged this leader, or "".
     `fence_timeout_ns`: the timeout of the fence script, or 0 if there is none that can run against that host.
+    `must_claim`: it has a database, and may open a record only at the gate of `promotion.py`.
     """
 
     term: int
@@ -170,6 +173,7 @@ class LeaderView(NamedTuple):
     silence_ns: int = 0
     unheard: Instance = ""
     fence_timeout_ns: int = 0
+    must_claim: bool = False
 
     @property
     def is_active(self) -> bool:
@@ -196,6 +200,7 @@ class TakeoverPlan(NamedTuple):
     notice: Notice = Notice.STOPPED
     probe: int = 0  # the open record whose VIPs should be probed for
     emergency: Instance = ""  # the host whose emergency start is waited for
+    is_at_gate: bool = False  # only `LeaderView.must_claim` keeps this leader from opening a record
 
 
 class _ProposalKey(NamedTuple):
@@ -443,9 +448,15 @@ class Takeover:
         """CLEARED: commit the result of a stop, then obtain a record, then run the resources under it."""
         stop_entry = self._stop_entry(record)
         if stop_entry or not leadership.is_active:
-            return TakeoverPlan(leadership.yield_reason, propose=self._once(leadership, record, stop_entry))
+            # With a database, only a host that has passed the gate is LEADER.
+            is_early = leadership.must_claim and leadership.is_active
+            blocker = BEFORE_GATE if is_early else leadership.yield_reason
+            return TakeoverPlan(blocker, propose=self._once(leadership, record, stop_entry))
         if not self.is_own(record):
             entry = self._replace_entry(record, leadership.pause)
+            is_open = entry is not None and entry[0] == takeover_record.OPEN
+            if leadership.must_claim and is_open and not self.is_opening(record, leadership):
+                return TakeoverPlan(BEFORE_GATE, is_at_gate=True)
             return TakeoverPlan(propose=self._once(leadership, record, entry))
         self._authorized = record.index
         # The extension goes first. Once the record is managed again, h2 trusts its limits (P6.10).
@@ -778,6 +789,17 @@ class Takeover:
         if self.is_own(record):
             return self._stop_entry(record) is None
         return not self._opens(record, term)
+
+    def is_opening(self, record: Record, leadership: LeaderView) -> bool:
+        """Return True if this leader has proposed a record after `record`, and no pause has canceled it."""
+        return self._opens(record, leadership.term) and self._proposed.pause_index == leadership.pause.index
+
+    def is_holding(self, record: Record, leadership: LeaderView | None) -> bool:
+        """Return True if resources may run here under `record`, or are about to under it or the next."""
+        if not self.is_own(record):
+            return leadership is not None and self.is_opening(record, leadership)
+        is_running = self.local_report is not None and not self.local_report.idle
+        return is_running or (leadership is not None and record.term == leadership.term)
 
     def _opens(self, record: Record, term: int) -> bool:
         """Return True if the leader of `term` has proposed to open a record after `record`."""

@@ -18,6 +18,7 @@ from raftctl.cluster.split_brain import OtherCluster
 from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.failover.events import FenceTarget
 from raftctl.failover.model import ClusterView, FollowerRuns, PeerCopies, Role
+from raftctl.failover.replication import ReplicationStatus
 from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View
@@ -102,6 +103,7 @@ class NodeStatus(NamedTuple):
     held_record: int = 0  # as in `ClusterView`
     asked: tuple[str, ...] = ()  # as in `ClusterView`
     peer_copies: tuple[PeerCopies, ...] = ()
+    replication: ReplicationStatus | None = None  # None unless the cluster has a replicated database
 
     def renewed(self, view: View) -> NodeStatus:
         """Return a copy with `view` if that renews the current lease; otherwise return `self`."""

@@ -81,6 +81,8 @@ class PrimaryRecord(NamedTuple):
     was_empty: bool = False
     """`host` had no data when it claimed the role."""
     is_final: bool = False
+    has_failed: bool = False
+    """The final position follows a failure. A successor waits for it, but only while it makes progress."""
     is_unwatched: bool = False
     chosen: str = ""
     """The instance that an operator wants promoted, for as long as its history is `chosen_history`."""
@@ -156,10 +158,30 @@ class UnfitReason(enum.Enum):
             UnfitReason.EMPTY: "is empty",
             UnfitReason.UNKNOWN: "has not synchronized since it started",
             UnfitReason.DIVERGED: "is not a copy of the last primary",
-            UnfitReason.LAGGING: 'is more than "maxLag" behind',
+            UnfitReason.LAGGING: "is too far behind the primary",
             UnfitReason.UNWATCHED: "may lack writes, as the primary's last position is not known",
             UnfitReason.INCOMPLETE: "lacks the primary's last writes",
         }[self]
+
+
+class ServerDatabase(NamedTuple):
+    """The database of the server `instance`, as that server has described it within the last 2.5 s."""
+
+    instance: str
+    report: DatabaseReport
+    unfit: UnfitReason | None  # None on the primary
+    lag_ms: int | None  # for how long the primary has taken writes that it lacks; None if unknown
+    lag_offset: int | None  # its distance from the last sample; None unless it has that history
+    can_take_over: bool  # it is a fit replica, on a host that is otherwise eligible
+    offer: str  # changes with anything that could make an operator choose differently
+
+
+class ReplicationStatus(NamedTuple):
+    """The state of the replicated database (P10). `is_serving`: `view.primary.host` is the primary now."""
+
+    view: ReplicationView
+    is_serving: bool
+    servers: tuple[ServerDatabase, ...]
 
 
 def parse_position(line: str) -> tuple[DataPosition, int]:
@@ -218,8 +240,13 @@ def must_save(primary: PrimaryRecord, position: DataPosition, follows: str) -> b
 
 def is_heir(primary: PrimaryRecord, host: str, report: DatabaseReport) -> bool:
     """Return True if an emergency start has made `host` the primary, and no promotion has overtaken it."""
-    is_next = primary.host in ("", host) or report.follows in (primary.promotion, *primary.inherited)
+    is_next = primary.host in ("", host) or report.follows == primary.promotion
     return report.is_marked and is_next and report.position.history != EMPTY
+
+
+def inherit(primary: PrimaryRecord, heir: str) -> PrimaryRecord:
+    """Return the record in which `heir` is the last primary, with writes that no sample covers."""
+    return primary._replace(host=heir, term=0, was_empty=False, is_final=False, is_unwatched=True)
 
 
 def _is_continuation(primary: PrimaryRecord, host: str, position: DataPosition) -> bool:
@@ -249,7 +276,7 @@ def why_unfit(primary: PrimaryRecord, host: str, position: DataPosition) -> Unfi
     if not count_reached(primary, position):
         return UnfitReason.LAGGING
     if primary.is_final:
-        return None if is_complete(primary, position) else UnfitReason.INCOMPLETE
+        return None if primary.has_failed or is_complete(primary, position) else UnfitReason.INCOMPLETE
     return UnfitReason.UNWATCHED if primary.is_unwatched and host != primary.host else None
 
 

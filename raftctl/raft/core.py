@@ -334,6 +334,10 @@ class Core:
         return leading.term_start if leading else 0
 
     @property
+    def last_index(self) -> int:
+        return self._state.log.last_index
+
+    @property
     def caught_up_index(self) -> int:
         """The index that a peer must reach to count as caught up (dissertation §4.2.1)."""
         leading = self._state.leading
@@ -354,6 +358,10 @@ class Core:
     def may_lead(self) -> bool:
         """True unless the last `EligibilityChanged` input said otherwise."""
         return self._state.ranking.own.healthy
+
+    def best_successor(self, now: Instant) -> Instance | None:
+        """Return the voter to which this leader would transfer now, or None."""
+        return leadership_transfer.best_successor(self._state, now)
 
     def better_successor(self, now: Instant) -> Instance | None:
         """Return the best successor that is healthier than this leader by both penalty and outlook, or None.

@@ -79,6 +79,7 @@ class Proposed(NamedTuple):
     request: int
     kind: int
     body: bytes
+    is_vital: bool = False  # a failover needs it, so it is exempt from limits like a takeover record
 
 
 class ChangeRequested(NamedTuple):

@@ -187,7 +187,7 @@ def propose(state: RaftState, now: Instant, event: Proposed) -> None:
         state.refuse(event.request, Refusal(RefusalReason.NO_LEADER))
         return
     # Takeover records are exempt from limits: they are small and rare, and failover needs them (P6).
-    if event.kind != TAKEOVER:
+    if event.kind != TAKEOVER and not event.is_vital:
         full = disk_health.why_refused(state) if leading.is_any_full or state.disk.room != UNLIMITED else None
         if full:
             state.refuse(event.request, full)

@@ -167,6 +167,7 @@ class CommandHandlers:
                 _route(actions.REMOVE, admin.remove),
                 _route(actions.UPGRADE, admin.upgrade),
                 _route(actions.TRANSFER, admin.transfer),
+                _route(actions.PROMOTE, admin.promote),
                 _route(actions.RERUN, admin.rerun),
                 _route(actions.CHANGES, configuring.changes),
                 _route(actions.RELOAD, configuring.reload),
@@ -403,7 +404,7 @@ class CommandHandlers:
         return copy
 
     def _put(self, request: PutRequest, timeout_s: float, caller: Caller) -> Pending:
-        key = _key(request.key)
+        key = _writable_key(request.key)
         value = decode_value(request.value, request.encoding)
         if_revision = _checked_revision(request.if_rev)
         if request.if_absent:
@@ -419,7 +420,7 @@ class CommandHandlers:
         self._pending.request(RequestKind.PROPOSE, command_format.encode_delete(key, revision), timeout_s)
 
     def _delete(self, request: DeleteRequest, timeout_s: float, caller: Caller) -> Pending:
-        body = command_format.encode_delete(_key(request.key), _checked_revision(request.if_rev))
+        body = command_format.encode_delete(_writable_key(request.key), _checked_revision(request.if_rev))
         self._handle.check_initialized()
         return self._pending.key_request(RequestKind.PROPOSE, body, request.key, _format_revision, timeout_s)
 
@@ -508,6 +509,17 @@ def _checked_revision(revision: int | None) -> int | None:
 
 def _key(text: str) -> bytes:
     return text.encode("utf-8", "surrogatepass")  # `rules.check_key` rejects surrogates
+
+
+def _writable_key(text: str) -> bytes:
+    key = _key(text)
+    if key == rules.REPLICATION_KEY:
+        raise CommandError(
+            ErrorCode.REFUSED,
+            f"only raftctl may change {text}, which decides which database is promoted",
+            hint="to choose a primary, use: raftctl promote",
+        )
+    return key
 
 
 def _format_revision(key: str, value: bytes, revision: int) -> str:

@@ -24,6 +24,7 @@ from raftctl.cluster.ports import Identity
 from raftctl.cluster.requests import NodeRequest, NodeResponse, RemoteAction
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.failover.events import FenceTarget
+from raftctl.failover.replication import ReplicationView
 from raftctl.lease_state import LeaseState, PublishedLease
 from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer, ForeignClusterSeen
 from raftctl.net.listener import FrameIn
@@ -343,6 +344,7 @@ class NodePorts:
         self._waiting: str | None = None
         self._resource_state: tuple[object, ...] = ()
         self._fence = FenceTarget()
+        self._replication: ReplicationView | None = None
 
     def abort(self, problem: str) -> None:
         raise DataFileError(
@@ -377,6 +379,9 @@ class NodePorts:
             self._set_configuration(status.view.configuration)
         self._report_cluster(now, status)
         self._history.observe(status, state == node_states.LEADER, decisions)
+        if status.replication and status.replication.view != self._replication:
+            self._replication = status.replication.view
+            self._notify(self._replication)
         resources = status.cluster_view(state)
         if self._handle.update(status, state) or resources != self._resource_state:
             self._resource_state = resources

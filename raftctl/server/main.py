@@ -36,6 +36,7 @@ from raftctl.failover.checks import CheckReport
 from raftctl.failover.history_entry import BY_SUPERVISOR, HistoryEvent
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import Report
+from raftctl.failover.replication import DatabaseReport
 from raftctl.lease_state import LeaseState
 from raftctl.net.acceptor import PartialMessages
 from raftctl.net.dialer import JOINING_BACKOFF_S, MAX_BACKOFF_S, SILENT_ELECTIONS, Dialer
@@ -689,6 +690,8 @@ class RunningNode:
             self._lock_releaser.poll()
         elif isinstance(message, Report):
             self._on_report(message)
+        elif isinstance(message, DatabaseReport):
+            self._inbox.post(NodeCall(lambda node, now: node.receive_database(now, message)))
         elif isinstance(message, CheckReport):
             self._on_check(message)
         elif isinstance(message, ipc.FenceResult):

@@ -28,6 +28,7 @@ from raftctl.cluster import consistency, hello, membership, requests
 from raftctl.cluster.admission import PeerRefusalCode
 from raftctl.cluster.leader_changes import Election, LeaderChange, encode_elections
 from raftctl.cluster.maintenance import encode_pause_request
+from raftctl.cluster.position_exchange import PositionFrame
 from raftctl.cluster.records import encode_record
 from raftctl.cluster.requests import NodeResponse, RemoteAction, RemoteActionKind, RequestKind
 from raftctl.cluster.switchover import encode_transfer
@@ -178,6 +179,7 @@ _FORWARDED = (
     (RequestKind.FINISH_UPGRADE, b""),
     (RequestKind.REMOVE, membership.encode_removal(ADDRESS, forced=True)),
     (RequestKind.FENCED, b"fuzzed"),
+    (RequestKind.PROMOTE, b'{"instance":"fuzzed","offer":""}'),
     (RequestKind.PAUSE, encode_pause_request(PAUSE, 20)),
     (RequestKind.PAUSE, encode_pause_request(encode_pause(1, is_on=False), 20)),
     (RequestKind.REMOTE_ACTION, encode_record(RemoteAction(RemoteActionKind.REPORT, 20, ADDRESS, "status"))),
@@ -204,6 +206,7 @@ _FRAMES = (
     (hello.CLUSTER_ID, CLUSTER_ID.encode()),
     (hello.STORE_DIGEST, DIGEST),
     (hello.COPIES, encode_record(Copies(("a.service",), ("a.service",)))),
+    (hello.POSITION, encode_record(PositionFrame(question="1.1"))),
     (hello.STEP_DOWN, encode_record(_CHANGE)),
     (hello.LEADER_CHANGE, encode_elections((Election(ADDRESS, 1_800_000_000_000, 8, _CHANGE),))),
     (hello.LEAVING, b""),
@@ -294,6 +297,7 @@ _FIELDS = {
     "remove": {"address": ADDRESS, "force": False},
     "transfer": {"to": "fuzzed"},
     "fenced": {"member": "fuzzed"},
+    "promote": {"member": "fuzzed", "offer": "fuzzed"},
     "undrain": {"member": "fuzzed"},
     "drain": {"member": "fuzzed", "force": False},
 }

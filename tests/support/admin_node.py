@@ -44,6 +44,7 @@ class Node:
             pause=Pause(),
             wait=None,
             last_record=None,
+            replication=None,
             runs_at="tcp://h1:1",
         )
         self.drain = DrainMarker(str(directory))

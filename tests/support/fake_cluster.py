@@ -22,7 +22,7 @@ from raftctl.kv.state_machine import Store
 from raftctl.raft.configuration import decode
 from raftctl.raft.core import Core
 from raftctl.raft.inputs import Restored, Timing
-from raftctl.raft.messages import ORIGIN, HardState, Install, SnapshotMark, Write
+from raftctl.raft.messages import DEFAULT_REPORT, ORIGIN, HardState, Install, SnapshotMark, Write
 from raftctl.util.addresses import parse
 from raftctl.util.errors import DiskError
 from raftctl.util.instants import Instant
@@ -85,6 +85,9 @@ class Host(Ports):
             restored=Restored(self.hard, tuple(self.log), self.base, marks, self.committed),
             now=self.world.instant,
             random=draw,
+            report=DEFAULT_REPORT._replace(priority=0)
+            if self.address in self.world.witnesses
+            else DEFAULT_REPORT,
         )
         bootstrap = None
         if not self.log and not self.cluster_id:
@@ -102,6 +105,7 @@ class Host(Ports):
             self.world.preempt_delay_ns,
             log_bytes=self.world.log_bytes,
             compare_every_ns=self.world.compare_every,
+            max_lag_ns=self.world.max_lag_ns.get(self.first_address, 0),
         )
         self.replica = Node(
             identity=identity,
@@ -266,9 +270,11 @@ class World:
         self.preempt_delay_ns = preempt_delay_ns
         self.nodes: dict[str, Host] = {}
         self.unreachable: set = set()  # addresses that cannot be dialed
+        self.witnesses: tuple[str, ...] = ()
         self.log_bytes = LOG_BYTES
         self.chunk_bytes = 50
         self.compare_every = EVERY_NS
+        self.max_lag_ns: dict[str, int] = {}  # for the addresses that have a replicated database
         self.queue: list[tuple[int, Host, int, str, Any]] = []
 
     @property

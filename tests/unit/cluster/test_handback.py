@@ -33,6 +33,7 @@ def node(own, *, record=RECORD, role=LEADER, applied=20):
         switchovers=switchovers,
         pauses=None,
         confirmations=None,
+        promotions=None,
         delay=0,
         report=None,
     )
