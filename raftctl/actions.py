@@ -249,7 +249,7 @@ class LeaderReply(NamedTuple):
 
 class PromoteRequest(NamedTuple):
     member: str
-    offer: str  # from that member's database in the status that the operator has seen
+    offer: Optional[str] = None  # as in the status that the operator has seen; None: as it is now
 
 
 class FencedRequest(NamedTuple):

@@ -214,6 +214,7 @@ def _node_settings(config: NodeConfig) -> NodeSettings:
         config.fence_is_required,
         config.preempt_delay_ns if config.preempt else None,
         fence_timeout_ns=config.fence_timeout_ns,
+        max_lag_ns=config.replication.max_lag_ns if config.replication else 0,
     )
 
 
