@@ -17,6 +17,7 @@ from raftctl.config.schema import Check, NodeConfig
 from raftctl.failover.model import Script
 from raftctl.preflight import (
     cycle_check,
+    database_check,
     disk_check,
     docker_check,
     file_check,
@@ -105,6 +106,7 @@ RULES = (
     Rule("program", DefectKind.PROGRAM_MISSING, file_check.check_program),
     Rule("data-private", DefectKind.DATA_EXPOSED, file_check.check_data_private),
     Rule("unit-user", DefectKind.UNITS_NOT_ALLOWED, unit_check.check_user),
+    Rule("database-service", DefectKind.UNITS_NOT_ALLOWED, database_check.check_service),
     Rule("unit-loaded", DefectKind.UNIT_UNAVAILABLE, unit_check.check_loaded),
     Rule("target", DefectKind.UNIT_UNGUARDED, unit_check.check_targets),
     Rule("late-socket", DefectKind.SOCKET_LATE, order_check.check_sockets),
@@ -126,6 +128,7 @@ RULES = (
     Rule("order", DefectKind.HAZARD, order_check.check_order),
     Rule("cycle", DefectKind.HAZARD, cycle_check.check_certain),
     Rule("timer-group", DefectKind.HAZARD, unit_check.check_timer_groups),
+    Rule("database-unit", DefectKind.HAZARD, database_check.check_unit),
     Rule("foreign-vip", DefectKind.HAZARD, vip_check.check_foreign),
     Rule("unit-delay", DefectKind.HAZARD, settings_check.check_delay_for_units),
     Rule("bare-number", DefectKind.HAZARD, notation_check.check_bare_numbers),

@@ -23,17 +23,24 @@ def check_node_count(site: Site) -> Iterator[str]:
 
 
 def check_delay(site: Site) -> Iterator[str]:
-    if 0 < site.node.takeover_delay_ns < _SHORTEST_DELAY_NS and not site.node.services:
+    if 0 < site.node.takeover_delay_ns < _SHORTEST_DELAY_NS and not (
+        site.node.services or site.node.replication
+    ):
         delay = quantities.render_duration(site.node.takeover_delay_ns)
         yield f'"takeover delay" is {delay}, too short for resources to stop; raise it'
 
 
 def check_delay_for_units(site: Site) -> Iterator[Hazard]:
-    if site.node.takeover_delay_ns < _SHORTEST_DELAY_NS and site.node.services:
+    risk = (
+        'start "services" before they have stopped'
+        if site.node.services
+        else "be promoted before demote has ended"
+    )
+    if site.node.takeover_delay_ns < _SHORTEST_DELAY_NS and (site.node.services or site.node.replication):
         yield Hazard(
             "",
             f'"takeover delay" is {quantities.render_duration(site.node.takeover_delay_ns)}, so another host '
-            'can start "services" before they have stopped here; remove the key, or raise it to at least '
+            f"can {risk} here; remove the key, or raise it to at least "
             f"{quantities.render_duration(_SHORTEST_DELAY_NS)}",
         )
 

@@ -16,7 +16,7 @@ from support.fake_systemctl import FakeSystemctl
 
 from raftctl import ipc
 from raftctl.config import locate
-from raftctl.failover.model import Report
+from raftctl.failover.model import Report, Script
 from raftctl.failover.unit_lease import Terms
 from raftctl.failover.units import KillReason
 from raftctl.resources.context import NodeContext
@@ -106,6 +106,26 @@ def test_p6_the_keeper_stops_the_units_in_order_after_the_lease(machine, job, mo
     machine.file.write_lease_end(clock.now().boot - HOUR // 2)
     assert machine.calls() == [f"stop --job-mode={mode} -- {' '.join(group)}" for group in GROUPS]
     assert machine.file.read().has_expired and not machine.flag.exists()
+
+
+@pytest.mark.slow
+def test_p10_the_keeper_demotes_the_database_after_the_lease_until_that_succeeds(machine, monkeypatch):
+    monkeypatch.setenv("PASSWORD", "it's $ecret")
+    runs = machine.directory / "runs"
+    agent = machine.directory / "an agent"
+    agent.write_text('#!/bin/sh\necho "$2 $PASSWORD$RAFTCTL_PLANNED" >> "$1"\n[ "$(wc -l < "$1")" = 2 ]\n')
+    agent.chmod(0o755)
+    script = keeper.demote_script(machine.node, Script((str(agent), str(runs)), HOUR))
+    Path(machine.file.directory, "demote.sh").write_text(script)
+    now_ns = clock.now().boot
+    groups = (("app.service",), ("replication",))
+    machine.file.update(machine.file.read(), Terms(now_ns + HOUR, now_ns, HOUR, groups))
+    machine.start()
+    assert machine.calls() == [] and not runs.exists()
+    machine.file.write_lease_end(clock.now().boot - HOUR // 2)
+    wait_for(lambda: runs.exists() and runs.read_text().count("\n") > 1, "two runs of demote")
+    assert machine.calls() == ["stop --job-mode=replace -- app.service"]
+    assert runs.read_text().splitlines() == ["demote it's $ecret"] * 2
 
 
 @pytest.mark.slow

@@ -1,0 +1,54 @@
+"""What `apply` and `svcrestart` must say or refuse when an edit adds or removes "replication".
+
+The key takes effect at a restart, and no database is promoted until every server has it. So the standbys go
+first: a server without the key would get the VIP and the units beside whatever its database holds.
+"""
+
+from __future__ import annotations
+
+from raftctl.config.pending import PendingChanges
+from raftctl.config.schema import NodeConfig
+from raftctl.failover.model import DATABASE, State
+from raftctl.observe.problems import join_names
+from raftctl.observe.report import MemberRow, StatusReply
+from raftctl.raft.ineligibility import IneligibleReason
+
+
+def _has_key(row: MemberRow) -> bool:
+    return bool(row.report and row.report.configured and DATABASE in row.report.configured.services)
+
+
+def _own_row(status: StatusReply) -> MemberRow | None:
+    return next((row for row in status.members if row.address == status.state.address), None)
+
+
+def find_obstacle(status: StatusReply) -> str:
+    """Return why the host of `status`, whose file has the key, must not restart yet; or ""."""
+    own = _own_row(status)
+    if own is None or _has_key(own) or status.resources.state is not State.RUNNING:
+        return ""
+    servers = (row for row in status.members if row != own and row.ineligible is not IneligibleReason.WITNESS)
+    names = join_names(row.name for row in servers if not _has_key(row))
+    return names and (
+        f'{own.name} runs the resources, so it must be the last server to get "replication"; first apply '
+        f"the file on {names}, then repeat this command"
+    )
+
+
+def describe(edited: NodeConfig, changes: PendingChanges, status: StatusReply) -> str:
+    """Return what the operator must know before the restart, or ""."""
+    own = _own_row(status)
+    is_edited = DATABASE in changes.restart and edited.priority
+    if not is_edited or own is None or (edited.replication and _has_key(own)):
+        return ""
+    if not edited.replication:
+        return (
+            'warning: without "replication", the database is demoted when the resources next stop, and stays '
+            "read-only until you make one copy writable; use the host that was the primary last"
+        )
+    if status.resources.state is not State.RUNNING:
+        return f'{own.name} cannot take over until every server has "replication"'
+    return find_obstacle(status) or (
+        "the resources start again on the server whose database has all the data; if that is not certain, "
+        "they stay down until you run: raftctl promote NAME"
+    )

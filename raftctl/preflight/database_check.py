@@ -1,0 +1,92 @@
+"""Rules about the "replication" key."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Iterator
+
+from raftctl.config.schema import NodeConfig, Replication
+from raftctl.failover.database import Verb, VerbRun
+from raftctl.failover.events import Facts
+from raftctl.failover.replication import parse_position
+from raftctl.preflight.site import Hazard, Manager, Site
+from raftctl.resources.database import prepare_verb
+from raftctl.resources.process import resolve
+from raftctl.util.quantities import SECOND
+
+_SYSTEM_UNIT = re.compile(
+    r"^(?:0:|\d+:name=systemd):/system\.slice/(?:[^/\s]+\.slice/)*([^/\s]+\.service)", re.MULTILINE
+)
+
+
+def check_service(site: Site) -> Iterator[str]:
+    service = site.service
+    if site.node.replication is None:
+        return
+    if service.user not in (None, "root") or service.manager is Manager.USER:
+        yield (
+            '"replication": systemd can demote the database of a frozen raftctl only for a system service '
+            'that runs as root; install it without "user", --run-as and --user'
+        )
+    elif service.is_hardened:
+        yield (
+            '"replication": the sandbox would keep the agent from becoming the database\'s user, and from '
+            'saving its data; install the service without "hardened" and --hardened'
+        )
+
+
+def check_unit(site: Site) -> Iterator[Hazard]:
+    """Report a database whose unit raftctl would stop, or a reboot would stop before the switchover."""
+    node = site.node
+    if not (node.replication and site.service.is_root):
+        return
+    unit = _find_unit(node, node.replication)
+    own = f"{node.service_name}.service"
+    if unit in ("", own):
+        return
+    if unit in site.units.managed:
+        yield Hazard(
+            "listed",
+            f'"services" manages {unit}, the database of "replication", so no replica could run; remove it, '
+            'or the unit that it is a part of, from "services"',
+        )
+        return
+    later = site.units.query([unit])[unit].before
+    # Debian orders a PostgreSQL cluster before postgresql.service, which may have the line instead.
+    between = [each for each in later if each.endswith(".service") and own not in later]
+    if own not in later and not any(own in each.before for each in site.units.query(between).values()):
+        yield Hazard(
+            "order",
+            f"a reboot can stop {unit} before its last writes have reached a replica; add Before={own} to "
+            f"the [Unit] section with: systemctl edit {unit}",
+        )
+
+
+def _find_unit(node: NodeConfig, replication: Replication) -> str:
+    """Return the system service of the process that `position` names, or "" if there is no evidence."""
+    script, environment, _ = prepare_verb(node, replication.agent, Facts(), VerbRun(Verb.POSITION))
+    argv = resolve(script.argv).argv
+    if not argv:
+        return ""  # the rule about scripts says why
+    try:
+        done = subprocess.run(
+            argv,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=script.timeout_ns / SECOND,
+            check=False,
+        )
+        _, pid = parse_position(os.fsdecode(done.stdout).strip().rpartition("\n")[2])
+        return find_system_unit(pid) if pid else ""
+    except (OSError, subprocess.TimeoutExpired):
+        return ""  # `status` reports a database that does not answer
+
+
+def find_system_unit(pid: int) -> str:
+    """Return the system service that has the process, or ""; see cgroups(7). Raises `OSError`."""
+    with open(f"/proc/{pid}/cgroup", encoding="utf-8", errors="replace") as file:
+        found = _SYSTEM_UNIT.search(file.read())
+    return found[1] if found else ""

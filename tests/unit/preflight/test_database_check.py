@@ -1,0 +1,80 @@
+"""The refusals for "replication"."""
+
+from __future__ import annotations
+
+import io
+from types import SimpleNamespace
+
+import pytest
+from support.fake_hooks import node
+from support.preflight import find_value_warnings
+
+from raftctl.config.schema import Config, Replication
+from raftctl.failover.model import Script
+from raftctl.failover.units import UnitStatus
+from raftctl.preflight import database_check, rules
+from raftctl.preflight.site import Manager, Service
+from raftctl.util.quantities import SECOND
+
+UNIT = "postgresql@15-main.service"
+CGROUP = f"0::/system.slice/system-postgresql.slice/{UNIT}\n"
+OWN = "raftctl.service"
+
+
+@pytest.fixture
+def server(tmp_path):
+    agent = tmp_path / "agent"
+    agent.write_text('#!/bin/sh\necho starting\n[ "$1" = position ] && echo replica h 1 pid=77\n')
+    agent.chmod(0o755)
+    return node([], 0, str(tmp_path))._replace(
+        service_name="raftctl", replication=Replication(Script((str(agent),), SECOND))
+    )
+
+
+@pytest.mark.parametrize(
+    ("user", "manager", "is_hardened", "is_refused"),
+    [
+        (None, Manager.NONE, False, False),
+        ("root", Manager.SYSTEM, False, False),
+        ("app", Manager.SYSTEM, False, True),
+        (None, Manager.USER, False, True),
+        (None, Manager.SYSTEM, True, True),
+    ],
+)
+def test_p10_a_service_that_cannot_enforce_the_lease_or_save_is_refused(
+    server, user, manager, is_hardened, is_refused
+):
+    for each, count in ((server, is_refused), (server._replace(replication=None), 0)):
+        loaded = Config(each.path, False, (each,), None, "info", each.service_name, "", user)
+        service = Service(loaded, user, manager, None, is_hardened=is_hardened)
+        assert len(rules.examine(service, [each], {rules.DefectKind.UNITS_NOT_ALLOWED})) == count
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "managed", "before", "subjects"),
+    [
+        (CGROUP, [], {UNIT: [OWN]}, []),
+        (CGROUP, [], {UNIT: ["postgresql.service"], "postgresql.service": [OWN]}, []),
+        (CGROUP, [], {UNIT: ["postgresql.service", "multi-user.target"]}, ["order"]),
+        (CGROUP, [UNIT], {UNIT: [OWN]}, ["listed"]),
+        ("1:name=systemd:/system.slice/redis.service\n", [], {}, ["order"]),
+        ("0::/system.slice/docker-1234.scope\n", [], {}, []),
+        ("0::/user.slice/user-0.slice/user@0.service/app.slice/db.service\n", [], {}, []),
+    ],
+)
+def test_p10_a_database_that_is_listed_or_stops_before_raftctl_is_refused(
+    server, monkeypatch, cgroup, managed, before, subjects
+):
+    files = {"/proc/77/cgroup": cgroup}
+    monkeypatch.setattr(database_check, "open", lambda path, **_: io.StringIO(files[path]), raising=False)
+    units = SimpleNamespace(
+        managed=managed,
+        query=lambda names: {name: UnitStatus(before=tuple(before.get(name, ()))) for name in names},
+    )
+    site = SimpleNamespace(node=server, service=SimpleNamespace(is_root=True), units=units)
+    assert [hazard.subject for hazard in database_check.check_unit(site)] == subjects
+
+
+def test_p10_a_takeover_delay_that_is_too_short_for_demote_is_refused(server):
+    (text,) = find_value_warnings(server._replace(takeover_delay_ns=0, secrets=(), listen_host="127.0.0.1"))
+    assert "demote" in text
