@@ -1,0 +1,64 @@
+"""The agent's verbs in `emergency start` and `emergency stop` (P10)."""
+
+from __future__ import annotations
+
+import pytest
+from support.fake_database import FakeDatabase
+from support.fake_hooks import node
+
+from raftctl.cli.cluster import emergency_database
+from raftctl.config.schema import Replication
+from raftctl.failover.database import LocalData
+from raftctl.failover.model import Script
+from raftctl.resources import database_file
+from raftctl.resources.settings import configured_resources
+from raftctl.util.errors import RaftctlError
+from raftctl.util.quantities import HOUR
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def database(tmp_path):
+    return FakeDatabase(tmp_path, "h1", ["old"])
+
+
+@pytest.fixture
+def target(tmp_path, database):
+    """The node and its resource."""
+    made = node([], 0, str(tmp_path))._replace(replication=Replication(Script(tuple(database.agent), HOUR)))
+    return made, *configured_resources(made)
+
+
+def test_p10_the_database_is_marked_before_it_is_promoted(tmp_path, database, target):
+    database_file.write(str(tmp_path), LocalData("p1", saved_for="p1", copies=("/copy",)))
+    database.set(fails=["promote"])
+    with pytest.raises(RaftctlError):
+        emergency_database.promote(*target)
+    marked = LocalData("p1", is_diverged=True, is_marked=True, copies=("/copy",))
+    assert database_file.read(str(tmp_path)) == marked
+    assert emergency_database.unmark(target[0]) == ""
+    assert database_file.read(str(tmp_path)) == marked._replace(is_marked=False)
+
+
+def test_p10_without_the_mark_nothing_is_promoted(tmp_path, database, target):
+    (tmp_path / database_file.FILE_NAME).mkdir()
+    with pytest.raises(RaftctlError):
+        emergency_database.promote(*target)
+    assert database["verbs"] == []
+
+
+@pytest.mark.parametrize("state", [{"history": "empty"}, {"is_down": True}])
+def test_a_database_with_nothing_to_serve_is_refused(database, target, state):
+    emergency_database.require_data(*target)
+    database.set(**state)
+    with pytest.raises(RaftctlError):
+        emergency_database.require_data(*target)
+
+
+def test_a_failed_demote_is_an_error(database, target):
+    emergency_database.promote(*target)
+    database.set(fails=["demote"])
+    assert "cannot demote" in emergency_database.demote(*target)
+    database.set(fails=[])
+    assert emergency_database.demote(*target) == "" and not database.write("late")
