@@ -130,6 +130,7 @@ class Promotions(NodeRequestHandler):
         self._unfit: UnfitReason | None = None
         self._progress: tuple[object, Instant] = (None, LONG_AGO)
         self._fresh = _Round()
+        self._cleared = 0  # the takeover record that follows this process's last claim
         self._gate = (0, 0, LONG_AGO, LONG_AGO)  # term, record, arrival and last visit
         self._yield_by = (0, LONG_AGO)  # term and deadline
         self._urgent_until = LONG_AGO
@@ -274,8 +275,8 @@ class Promotions(NodeRequestHandler):
             return self._sampler.advance(now, self._core.term, context.record, is_polled=is_polled)
         if self._chosen_at and now.reached(self._chosen_at.plus(CHOICE_NS)):
             self.store.write(now, stored._replace(chosen="", chosen_history=""))
-        elif (self._primary.host, self._primary.is_final) != (stored.host, stored.is_final):
-            self.store.write(now, self._primary)  # the heir may fall silent
+        elif self._primary != stored:
+            self.store.write(now, self._primary)  # the host of an emergency start may fall silent
         elif not self.store.is_pending and self._is_abandoned(now):
             self.store.write(now, None, is_vital=False)
         return None
@@ -329,6 +330,7 @@ class Promotions(NodeRequestHandler):
         if not self.store.write(now, rules.claim(primary, self._own, position, promotion)):
             return "a leadership transfer is in progress", ""
         self._sampler.begin(now, core.term)
+        self._cleared = core.last_index + 1
         self._primary = self.store.current
         self._context = self._context._replace(is_holding=True)
         return "", ""
@@ -507,7 +509,7 @@ class Promotions(NodeRequestHandler):
         status = ReplicationStatus(
             ReplicationView(
                 self.store.current,
-                context.record.index if self._has_claim else 0,
+                self._cleared if self._has_claim and context.record.index == self._cleared else 0,
                 (self._transport.leader_address(view) or "") if is_replica and not context.is_paused else "",
                 self.exchange.round,
                 is_awaited or (is_urgent and not context.is_holding),

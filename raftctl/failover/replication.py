@@ -315,8 +315,9 @@ def claim(primary: PrimaryRecord, host: str, position: DataPosition, promotion: 
         return fresh
     histories = [each.history for each in (*primary.forks, *primary.samples[-1:])]
     forks = primary.forks[: histories.index(position.history)] if contains(primary, position) else ()
-    kept = fresh._replace(samples=primary.samples[: count_reached(primary, position)], forks=forks)
-    return add_sample(kept, position, 0)
+    count = count_reached(primary, position)
+    age_ms = sum(each.age_ms for each in primary.samples[count : count + 1])
+    return add_sample(fresh._replace(samples=primary.samples[:count], forks=forks), position, age_ms)
 
 
 def add_sample(primary: PrimaryRecord, position: DataPosition, age_ms: int) -> PrimaryRecord:

@@ -379,7 +379,11 @@ class NodePorts:
             self._set_configuration(status.view.configuration)
         self._report_cluster(now, status)
         self._history.observe(status, state == node_states.LEADER, decisions)
-        if status.replication and status.replication.view != self._replication:
+        if (
+            self._handle.config.replication
+            and status.replication
+            and status.replication.view != self._replication
+        ):
             self._replication = status.replication.view
             self._notify(self._replication)
         resources = status.cluster_view(state)

@@ -50,7 +50,7 @@ def failure(host, *args):
 
 
 def refusal(host, action, **fields):
-    return host.request(action, **fields).get("reason")
+    return host.request(action, **fields)["error"]["reason"]
 
 
 def test_p10_transfer_drain_and_stop_lose_nothing_and_say_why_they_are_refused(pair):

@@ -391,6 +391,27 @@ def test_a_failover_works_again_after_a_pause():
     site.until(lambda: site.primaries == [h2])
 
 
+def test_p10_a_database_that_did_not_answer_during_a_pause_has_no_automatic_successor():
+    site = running()
+    h1, h2 = site.servers
+    site.set_paused(is_on=True)
+    h1.role = DatabaseRole.DOWN
+    site.run(MAX_LAG_MS)
+    site.set_paused(is_on=False)
+    h1.has_failed = True
+    site.run(TAKEOVER_MS)
+    assert (site.primaries, h2.unfit) == ([], UnfitReason.UNWATCHED)
+
+
+def test_p10_a_history_that_began_during_a_pause_does_not_contain_the_last():
+    site = running()
+    h1, h2 = site.servers
+    site.is_busy = h2.is_linked = False
+    site.set_paused(is_on=True)
+    h1.history = "restored"
+    site.until(lambda: h2.unfit is UnfitReason.DIVERGED, 2500)
+
+
 def start_emergency(server):
     server.is_marked = True
     server.history = "emergency"
@@ -406,6 +427,21 @@ def test_p10_the_database_of_an_emergency_start_is_chosen_when_the_quorum_return
     site.until(lambda: site.primaries)
     assert (site.primaries, h1.promotions) == ([h2], 1)
     site.until(lambda: h1.saved)
+
+
+def test_p10_the_cluster_remembers_an_emergency_start_on_the_last_primary():
+    site = running()
+    h1, h2 = site.servers
+    h2.has_failed = h1.has_failed = True
+    h1.role = DatabaseRole.DOWN
+    site.run(1000)
+    h1.role = DatabaseRole.REPLICA
+    start_emergency(h1)
+    site.run(2000)
+    h1.power_off()
+    h2.has_failed = False
+    site.run(TAKEOVER_MS)
+    assert (site.primaries, h2.unfit) == ([], UnfitReason.UNWATCHED)
 
 
 def test_p10_the_cluster_remembers_an_emergency_start_whose_host_is_lost_again():

@@ -10,9 +10,9 @@ INTERNALS = (TOP / "raftctl" / "README.md").read_text(encoding="utf-8")
 REFERENCE = (TOP / "raftctl" / "GUARANTEES.md").read_text(encoding="utf-8")
 PAGES = ("README.md", "raftctl/README.md", "raftctl/GUARANTEES.md", "tests/README.md", "tests/peer-faults.md")
 
-GUARANTEES = re.findall(r"^### (P[1-9]) ", REFERENCE, re.MULTILINE)
-RULES = re.findall(r"^- \*\*(P[1-9]\.\d+)\b", REFERENCE, re.MULTILINE)
-CITATION = re.compile(r"\bP[1-9](?:\.\d+)?\b")
+GUARANTEES = re.findall(r"^### (P\d+) ", REFERENCE, re.MULTILINE)
+RULES = re.findall(r"^- \*\*(P\d+\.\d+)\b", REFERENCE, re.MULTILINE)
+CITATION = re.compile(r"\bP(?:10|[1-9])(?:\.\d+)?\b")
 # Matches "Raft §5.2, §5.4.1", "the [dissertation] (§4.2.3)" and "RFC 5227 §3".
 SECTION_WITH_SOURCE = re.compile(
     r"(?:Raft|[Dd]issertation(?:'s)?\]?|RFC \d+) \(?§[\d.]+"
@@ -31,11 +31,11 @@ def source_lines():
 
 
 def test_guarantees_and_rules_are_numbered_consecutively():
-    assert GUARANTEES == [f"P{number}" for number in range(1, 10)]
+    assert GUARANTEES == [f"P{number}" for number in range(1, 11)]
     assert RULES == [
         f"{guarantee}.{number}"
         for guarantee in GUARANTEES
-        for number in range(1, 1 + sum(rule.startswith(guarantee) for rule in RULES))
+        for number in range(1, 1 + sum(rule.startswith(f"{guarantee}.") for rule in RULES))
     ]
 
 
