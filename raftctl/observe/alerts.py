@@ -19,6 +19,7 @@ from raftctl.observe import summary
 from raftctl.observe.problems import Alerting, ProblemCode, ProblemReport
 from raftctl.observe.report import StatusReply, find_member
 from raftctl.util import node_states
+from raftctl.util.quantities import MILLISECOND
 
 # With `PROBLEM_LIMIT`, this keeps an observation within a socket's buffer, and a report within a pipe's.
 _LINE_BYTES = 800
@@ -125,6 +126,11 @@ def _observe_problem(status: StatusReply, problem: ProblemReport) -> ObservedPro
     delay_ns = 0 if problem.code in _NO_LEADER else _DELAYS_NS[alerting]
     is_restarting = any(each.code is ProblemCode.PEER_RESTARTING for each in status.problems)
     if is_restarting and problem.code in _RESTART_EFFECTS:
+        delay_ns = RESTART_NS
+    # After a boot or a switchover, a database needs time to start and to catch up.
+    row = find_member(status.members, member)
+    is_new = row and row.report and row.report.state_ms * MILLISECOND < RESTART_NS
+    if is_new and problem.code is ProblemCode.DATABASE_UNFIT:
         delay_ns = RESTART_NS
     return ObservedProblem(
         Subject(code.value, member),

@@ -11,10 +11,11 @@ from typing import Callable, NamedTuple
 
 from raftctl.failover.checks import Verdict
 from raftctl.failover.model import State
+from raftctl.failover.replication import DatabaseRole
 from raftctl.kv.jobs import JOB_PREFIX, JobRecord
 from raftctl.kv.records import parse_record
 from raftctl.observe.history import was_lost
-from raftctl.observe.report import MemberRow, StatusReply
+from raftctl.observe.report import DatabaseRow, MemberRow, StatusReply
 from raftctl.util import node_states
 from raftctl.util.instants import Instant
 from raftctl.version import __version__
@@ -116,6 +117,22 @@ def _by_peer(sources: MetricSources, read: Callable[[MemberRow], int | None], un
         Sample(value / unit, (("peer", address),))
         for address, value in values.items()
         if value is not None and address != sources.status.state.address
+    ]
+
+
+def _by_server(
+    sources: MetricSources, read: Callable[[DatabaseRow], int | None], unit: int = 1
+) -> list[Sample]:
+    values = {row.address: read(row.database) for row in sources.status.members if row.database}
+    return [Sample(value / unit, (("server", key),)) for key, value in values.items() if value is not None]
+
+
+def _database_roles(sources: MetricSources) -> list[Sample]:
+    return [
+        Sample(row.database.role is role, (("server", row.address), ("role", role.value)))
+        for row in sources.status.members
+        if row.database
+        for role in DatabaseRole
     ]
 
 
@@ -313,6 +330,36 @@ METRICS = (
         "gauge",
         "Whether a resource failed to stop on this host and may still be running.",
         lambda src: src.status.resources.stop_error is not None,
+    ),
+    Metric(
+        "database_role",
+        "gauge",
+        "1 for the role of the server's database, 0 for the others.",
+        _database_roles,
+    ),
+    Metric(
+        "database_lag_seconds",
+        "gauge",
+        "How far the server's database is behind the primary. Absent if unknown.",
+        lambda src: _by_server(src, lambda database: database.lag_ms, 1000),
+    ),
+    Metric(
+        "database_can_take_over",
+        "gauge",
+        "Whether the server's database is a replica that a failover could promote.",
+        lambda src: _by_server(src, lambda database: database.can_take_over),
+    ),
+    Metric(
+        "database_copy_seconds",
+        "gauge",
+        "How long the server's database has been saving or synchronizing; 0 if it is not.",
+        lambda src: _by_server(src, lambda database: database.activity_ms or 0, 1000),
+    ),
+    Metric(
+        "database_saved_copies",
+        "gauge",
+        "Number of saved copies of the database that remain on the server.",
+        lambda src: _by_server(src, lambda database: len(database.saved)),
     ),
     Metric(
         "once_last_success_timestamp_seconds",

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 from xml.etree.ElementTree import Element, SubElement, tostring
 
-from raftctl.observe import summary
+from raftctl.observe import databases, summary
 from raftctl.observe.leaderships import Tenure
 from raftctl.observe.problems import ProblemReport
 from raftctl.observe.report import MemberRow, StatusReply
@@ -180,7 +180,9 @@ def _add_members(parent: Element, overview: Overview) -> None:
     _add(section, "h2", "", "Members and leadership timeline")
     items = _add(section, "ul")
     for row in rows:
-        _add_member(items, overview, row.address, row.name, *_describe_member(row, has_leader=has_leader))
+        icon, label = _describe_member(row, has_leader=has_leader)
+        database = f" · database: {databases.describe(row.database)}" if row.database else ""
+        _add_member(items, overview, row.address, row.name, icon, label + database)
     members = [row.address for row in rows]
     for address in sorted({tenure.leader for tenure in overview.last_day if tenure.leader not in members}):
         _add_member(items, overview, address, overview.status.name(address), "idle", "former member")
@@ -243,6 +245,8 @@ def _describe_member(row: MemberRow, *, has_leader: bool) -> tuple[str, str]:
     if not row.is_voter:
         return "idle", "learner"
     label = "follower" if has_leader else "waiting for a leader"
+    if databases.is_unfit(row):
+        return "idle", f"{label}, cannot take over"
     if row.ineligible:
         prefix = "drained or " if row.ineligible is IneligibleReason.UNHEALTHY else ""
         return "idle", f"{label}, {prefix}{row.ineligible.value}"

@@ -8,6 +8,7 @@ from raftctl.failover.causes import Reason
 from raftctl.failover.event_names import LEADER_HOOK
 from raftctl.failover.model import State
 from raftctl.ipc import LeadState
+from raftctl.observe import databases
 from raftctl.observe.outage import find_stopped
 from raftctl.observe.problems import ProblemCode, join_names
 from raftctl.observe.report import MemberRow, ResourceSummary, StateReply, StatusReply
@@ -149,6 +150,11 @@ def vips(members: Sequence[MemberRow]) -> list[str]:
         for name, rows in held.items()
         if rows
     ]
+
+
+def database_notes(members: Sequence[MemberRow]) -> list[tuple[str, str]]:
+    """Return a label and a line for each server's replicated database."""
+    return [(f"database on {row.name}", databases.describe(row.database)) for row in members if row.database]
 
 
 def running_resources(status: StatusReply) -> list[str]:

@@ -42,6 +42,7 @@ class Settings:
     checks = ()
     store_limit = 1000
     watchdog = None
+    replication = None
     fence_is_required = False
 
 

@@ -165,6 +165,7 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
         keys = "" if status.store_keys is None else f", {summary.counted(status.store_keys, 'key')}"
         yield "store", f"{used} bytes of {render_size(limit)} ({100 * used // limit}%){keys}"
     yield from (("VIP", text) for text in summary.vips(status.members))
+    yield from summary.database_notes(status.members)
     drained = [row.name for row in status.members if row.report and row.report.drained]
     if drained:
         yield "drained", f"{', '.join(drained)}; to let one lead again, run: raftctl undrain NAME"

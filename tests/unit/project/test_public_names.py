@@ -32,7 +32,7 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.kv.jobs import JOB_PREFIX
 from raftctl.observe.metrics import METRICS, Counters, MetricSources, Sample
 from raftctl.observe.problems import ProblemCode
-from raftctl.observe.report import MemberRow, StateReply, StatusReply
+from raftctl.observe.report import DatabaseRow, MemberRow, StateReply, StatusReply
 from raftctl.resources import environment
 from raftctl.server import http_server
 from raftctl.util import codec, exit_status
@@ -123,7 +123,7 @@ def script_input():
 
 
 def metrics():
-    peer = MemberRow("tcp://h2:8089", last_contact_ms=0, match_index=0)
+    peer = MemberRow("tcp://h2:8089", last_contact_ms=0, match_index=0, database=DatabaseRow(lag_ms=0))
     status = StatusReply(StateReply("LEADER"), members=(peer,))
     jobs = {f"{JOB_PREFIX}job".encode(): (b"{}", 1)}
     measured = MetricSources(status, Counters(), {"leader": 1}, 0, 0, jobs)

@@ -1,0 +1,176 @@
+"""What `status` says about a replicated database (P10): each server's row, its wording, and its problems.
+
+The node has decided who is fit (`failover/replication.py`). These functions only explain that, and are pure.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+
+from raftctl.failover.replication import (
+    EMPTY,
+    DatabaseActivity,
+    DatabaseRole,
+    ReplicationStatus,
+    ServerDatabase,
+    UnfitReason,
+)
+from raftctl.observe.problems import Problem, ProblemCode, join_names
+from raftctl.observe.report import DatabaseRow, MemberRow, ReplicationSummary
+from raftctl.raft.ineligibility import IneligibleReason
+from raftctl.util.quantities import render_age
+
+# A shorter `follow` only points a replica at its primary, and is repeated while their link is broken.
+_COPY_MS = 3000
+_ACTIVITIES = {DatabaseActivity.SAVING: "saving its data", DatabaseActivity.FOLLOWING: "synchronizing"}
+
+
+def to_row(server: ServerDatabase, unix_time: float, *, with_output: bool) -> DatabaseRow:
+    """Return the public form of `server`. `with_output` includes what the agent has printed."""
+    report = server.report
+    position = report.position
+    is_active = report.activity is not DatabaseActivity.NONE
+    is_up = position.role is not DatabaseRole.DOWN
+    return DatabaseRow(
+        role=position.role,
+        history=position.history,
+        offset=position.offset if position.is_known else None,
+        lag_ms=server.lag_ms if is_up else None,
+        lag_offset=server.lag_offset,
+        unfit=server.unfit if is_up else UnfitReason.DOWN,
+        can_take_over=server.can_take_over,
+        activity=report.activity,
+        activity_ms=max(int((unix_time - report.since) * 1000), 0) if is_active else None,
+        last_line=(report.progress or None) if with_output else None,
+        # The form is "VERB: STATUS: OUTPUT".
+        error=": ".join(report.error.split(": ")[: None if with_output else 2]) or None,
+        saved=report.saved,
+        offer=server.offer,
+    )
+
+
+def summarize(status: ReplicationStatus, members: Sequence[MemberRow]) -> ReplicationSummary:
+    host = status.view.primary.host
+    address = next((row.address for row in members if row.instance == host), None)
+    return ReplicationSummary(address, status.is_serving, has_had_primary=bool(host))
+
+
+def _render_lag(lag_ms: int) -> str:
+    # Positions are taken once a second.
+    return f"{lag_ms // 1000} s" if lag_ms < 120_000 else render_age(lag_ms)
+
+
+def _describe_activity(database: DatabaseRow) -> str:
+    if database.activity not in _ACTIVITIES:
+        return ""
+    progress = f" ({database.last_line})" if database.last_line else ""
+    return f"{_ACTIVITIES[database.activity]} for {_render_lag(database.activity_ms or 0)}{progress}"
+
+
+def describe(database: DatabaseRow) -> str:
+    """Return the role, the lag and any running copy, such as "replica, 2 s behind"."""
+    state = ""
+    if database.role is DatabaseRole.REPLICA and database.lag_ms is not None:
+        state = f"{_render_lag(database.lag_ms)} behind"
+    elif database.role is DatabaseRole.REPLICA:
+        state = "empty" if database.history == EMPTY else "lag unknown"
+    return ", ".join(filter(None, (database.role.value, state, _describe_activity(database))))
+
+
+def _explain(database: DatabaseRow) -> str:
+    """Return why it is unfit, as a phrase that can follow "the database"."""
+    if database.unfit is UnfitReason.NO_PRIMARY:
+        return "is empty" if database.history == EMPTY else "has data"
+    detail = ""
+    if database.unfit is UnfitReason.DOWN:
+        detail = database.error or ""
+    elif database.unfit is UnfitReason.LAGGING and database.lag_ms:
+        detail = _render_lag(database.lag_ms)
+    return (database.unfit.describe() if database.unfit else "") + (f" ({detail})" if detail else "")
+
+
+def describe_loss(
+    name: str, database: DatabaseRow, members: Sequence[MemberRow], summary: ReplicationSummary
+) -> str:
+    """Say which writes the database of the member `name` lacks, and what would become of them."""
+    saved = "any server with other data saves it before it follows, and raftctl status then names the copy"
+    if not summary.has_had_primary:
+        state = "is empty" if database.history == EMPTY else "has data"
+        return f"the database on {name} {state}, and will be the first primary; {saved}"
+    last = next((row.name for row in members if row.address == summary.primary), "a former member")
+    if database.history == EMPTY:
+        loss = "is empty, so it lacks all writes"
+    elif database.lag_offset and database.unfit is not UnfitReason.UNWATCHED:
+        span = f"about the last {_render_lag(database.lag_ms)} of the" if database.lag_ms else "some"
+        loss = f"lacks {span} writes on {last} (its offset is at least {database.lag_offset} behind)"
+    elif database.unfit:
+        loss = f"{_explain(database)}; it may lack any number of the writes on {last}"
+    else:
+        loss = f"is not known to lack any writes, but may lack the very last ones on {last}"
+    return f"the database on {name} {loss}; {saved}; what only a lost disk has is gone for good"
+
+
+def is_unfit(row: MemberRow) -> bool:
+    return bool(row.database and row.database.unfit)
+
+
+def is_blocked(members: Sequence[MemberRow]) -> bool:
+    """Return True if no host is eligible, and no database that is heard from may be promoted."""
+    servers = [row for row in members if row.database]
+    has_candidate = any(row.is_voter and not (row.ineligible or row.is_down) for row in members)
+    return bool(servers) and all(map(is_unfit, servers)) and not has_candidate
+
+
+def find_problems(
+    members: Sequence[MemberRow], summary: ReplicationSummary, *, can_choose: bool
+) -> Iterator[Problem]:
+    """Yield the databases' problems. `can_choose`: there is a leader, and no pause."""
+    databases = [(row.name, row.database) for row in members if row.database]
+    is_stuck = can_choose and is_blocked(members)
+    if is_stuck:
+        yield _no_primary(members, summary)
+    is_alone = summary.serving and not any(database.can_take_over for _, database in databases)
+    for name, database in databases:
+        effect = "; no other host could take over" if is_alone and database.unfit else ""
+        if database.error and not database.error.startswith("position:"):
+            yield Problem(ProblemCode.DATABASE_FAILED, name, detail=database.error + effect)
+        elif (database.activity_ms or 0) >= _COPY_MS:
+            yield Problem(ProblemCode.DATABASE_COPYING, name, detail=_describe_activity(database) + effect)
+        elif database.unfit not in (None, UnfitReason.NO_PRIMARY) and not is_stuck:
+            step = _find_step(name, database, summary)
+            yield Problem(ProblemCode.DATABASE_UNFIT, name, detail=_explain(database) + effect, command=step)
+        if database.saved:
+            yield Problem(ProblemCode.DATABASE_SAVED, name, names=database.saved)
+
+
+def _find_step(name: str, database: DatabaseRow, summary: ReplicationSummary) -> str:
+    if database.unfit is UnfitReason.DOWN:
+        return f"check the database's log on {name}, and start the database if it has stopped"
+    if not summary.serving:
+        return "raftctl makes it follow once another host is the primary, outside a pause"
+    return f"if it does not catch up, check the database's log on {name}, and its connection to the primary"
+
+
+def _no_primary(members: Sequence[MemberRow], summary: ReplicationSummary) -> Problem:
+    """Explain why no database is promoted. The hint begins with the step that loses nothing."""
+    servers = [row for row in members if row.is_voter and row.ineligible is not IneligibleReason.WITNESS]
+    up = [row.name for row in servers if row.database and row.database.role is not DatabaseRole.DOWN]
+    missing = [row.name for row in servers if row.name not in up]
+    last = [row.name for row in servers if row.address == summary.primary and row.name in missing]
+    name = shlex.quote(up[0]) if len(up) == 1 else "NAME"
+    if summary.has_had_primary:
+        choice = f"to see what would be lost, and then decide, run: raftctl promote {name}"
+    else:
+        choice = f"choose the server whose data to keep: raftctl promote {name}"
+    if missing:
+        choice = f"bring back the database and raftctl on {join_names(last or missing)}" + (
+            f"; if that is impossible, {choice}" if up else ""
+        )
+    return Problem(
+        ProblemCode.NO_FIT_DATABASE if summary.has_had_primary else ProblemCode.NO_FIRST_PRIMARY,
+        detail="; ".join(
+            f"{row.name}'s {_explain(row.database) if row.database else 'is not reported'}" for row in servers
+        ),
+        command=choice,
+    )

@@ -1,0 +1,184 @@
+"""What `status`, the alerts, the page and the metrics make of the servers' databases."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from support.facts import address, cluster_facts, node_status, report, row
+
+from raftctl.cli.cluster.status import describe
+from raftctl.failover.alerts import DELAYED_NS, PROMPT_NS, RESTART_NS
+from raftctl.failover.replication import (
+    DatabaseActivity,
+    DatabaseReport,
+    DatabaseRole,
+    DataPosition,
+    PrimaryRecord,
+    ReplicationStatus,
+    ReplicationView,
+    ServerDatabase,
+    UnfitReason,
+)
+from raftctl.kv.takeover_record import Pause
+from raftctl.observe import databases, metrics, page
+from raftctl.observe.alerts import to_observation
+from raftctl.observe.diagnosis import diagnose
+from raftctl.observe.problems import ProblemCode
+from raftctl.observe.report import (
+    ConfiguredResources,
+    DatabaseRow,
+    ReplicationSummary,
+    StateReply,
+    StatusReply,
+)
+from raftctl.raft.ineligibility import IneligibleReason
+from raftctl.util import codec
+
+PRIMARY = DatabaseRow(DatabaseRole.PRIMARY, "a", 9, 0, 0)
+FIT = DatabaseRow(DatabaseRole.REPLICA, "a", 9, 0, 0, can_take_over=True)
+STALE = DatabaseRow(DatabaseRole.REPLICA, "a", 2, 25_400, 7, UnfitReason.LAGGING)
+DOWN = DatabaseRow(unfit=UnfitReason.DOWN, error="position: exit status 1")
+COPYING = STALE._replace(activity=DatabaseActivity.FOLLOWING, activity_ms=200_000)
+UNCHOSEN = DatabaseRow(DatabaseRole.REPLICA, unfit=UnfitReason.NO_PRIMARY)
+WITNESS = row("w", ineligible=IneligibleReason.WITNESS)
+
+
+def server(name, database, **fields):
+    """A server whose database is `database`. If that is None, the host is down."""
+    if database is None:
+        return row(name, ProblemCode.PEER_DOWN)
+    is_primary = database.role is DatabaseRole.PRIMARY
+    return row(
+        name,
+        database=database,
+        is_leader=is_primary,
+        ineligible=IneligibleReason.UNHEALTHY if database.unfit or fields.get("drained") else None,
+        report=report("LEADER" if is_primary else "FOLLOWER", **fields),
+    )
+
+
+def status_of(*members, last="h1", **fields):
+    is_serving = any(each.is_leader for each in members)
+    replication = ReplicationStatus(ReplicationView(PrimaryRecord(last)), is_serving, ())
+    facts = cluster_facts(*members, WITNESS, status=node_status(replication=replication, **fields))
+    state = StateReply("LEADER", address=address("h1"))
+    return StatusReply(state, facts.members, problems=diagnose(facts), replication=facts.replication)
+
+
+def problems(*found, **fields):
+    status = status_of(*(server(f"h{number}", each) for number, each in enumerate(found, 1)), **fields)
+    return {each.code.value: each for each in status.problems if each.code is not ProblemCode.PEER_DOWN}
+
+
+@pytest.mark.parametrize(
+    "replica, codes",
+    [
+        (FIT, []),
+        (FIT._replace(activity=DatabaseActivity.FOLLOWING, activity_ms=900), []),
+        (STALE, ["database_unfit"]),
+        (STALE._replace(activity=DatabaseActivity.FOLLOWING, activity_ms=900), ["database_unfit"]),
+        (DOWN, ["database_unfit"]),
+        (COPYING, ["database_copying"]),
+        (COPYING._replace(error="follow: exit status 1"), ["database_failed"]),
+        (FIT._replace(saved=("/a", "/b")), ["database_saved"]),
+    ],
+)
+def test_each_cause_is_one_problem(replica, codes):
+    assert list(problems(PRIMARY, replica)) == codes
+
+
+def test_a_problem_says_whether_another_host_could_take_over():
+    text = "h2: the database is too far behind the primary (25 s)"
+    assert problems(PRIMARY, STALE)["database_unfit"].problem == f"{text}; no other host could take over"
+    assert problems(PRIMARY, STALE, FIT)["database_unfit"].problem == text
+
+
+@pytest.mark.parametrize("former", [None, DOWN])
+def test_the_way_out_of_an_outage_begins_with_the_last_primary(former):
+    (problem,) = problems(former, STALE).values()
+    assert problem.critical and problem.code is ProblemCode.NO_FIT_DATABASE
+    first, _, second = problem.hint.partition(";")
+    assert first.endswith("on h1") and second.endswith("raftctl promote h2")
+
+
+def test_promote_is_not_advised_if_it_would_be_refused_or_is_not_needed():
+    drained = status_of(server("h1", FIT._replace(can_take_over=False), drained=True), server("h2", STALE))
+    assert drained.problems[0].hint == "raftctl undrain h1"
+    for found in (
+        drained.problems,
+        problems(DOWN, DOWN).values(),
+        problems(None, STALE, FIT).values(),
+        problems(None, STALE, pause=Pause(is_on=True)).values(),
+    ):
+        assert found and not any("promote" in each.hint for each in found)
+
+
+def test_the_first_primary_is_chosen_by_the_operator_once_all_servers_are_there():
+    assert problems(UNCHOSEN, UNCHOSEN, last="")["no_first_primary"].hint.startswith("choose")
+    assert problems(UNCHOSEN, None, last="")["no_first_primary"].hint.startswith("bring back")
+
+
+def test_a_key_that_has_reached_only_the_standby_is_not_critical():
+    old = ConfiguredResources(("vip",), (), ("vip",))
+    new = ConfiguredResources(("vip",), ("replication",), ("replication", "vip"))
+    leader = row("h1", report=report("LEADER", has_workload=False, configured=old))
+    status = status_of(leader, server("h2", UNCHOSEN, configured=new), last="")
+    assert [each.code for each in status.problems] == [ProblemCode.REPLICATION_DIFFERS]
+
+
+@pytest.mark.parametrize(
+    "replica, state_ms, delay_ns",
+    [(STALE, 600_000, PROMPT_NS), (DOWN, 20_000, RESTART_NS), (COPYING, 600_000, DELAYED_NS)],
+)
+def test_alerts_wait_for_a_replica_that_is_starting_or_copying(replica, state_ms, delay_ns):
+    status = status_of(server("h1", PRIMARY), server("h2", replica, state_ms=state_ms))
+    assert [each.delay_ns for each in to_observation(status, "noon").problems] == [delay_ns]
+
+
+@pytest.mark.parametrize("with_output", [False, True])
+def test_only_a_trusted_client_sees_the_output_of_the_agent(with_output):
+    sent = DatabaseReport(
+        DataPosition(DatabaseRole.REPLICA),
+        activity=DatabaseActivity.SAVING,
+        since=90.0,
+        progress="hunter2",
+        error="save: exit status 1: login: hunter2",
+    )
+    found = databases.to_row(
+        ServerDatabase("h2", sent, None, None, None, False, ""), 100.0, with_output=with_output
+    )
+    assert json.dumps(codec.encode(found)).count("hunter2") == 2 * with_output
+    assert found.error.startswith("save: exit status 1") and found.activity_ms == 10_000
+
+
+def test_the_text_the_page_and_the_metrics_show_role_lag_and_copy():
+    status = status_of(server("h1", PRIMARY), server("h2", COPYING._replace(last_line="<b>\x1b[2J")))
+    line = "replica, 25 s behind, synchronizing for 3 min"
+    assert f"database on h2: {line} (<b>\\x1b[2J)" in describe(status)
+    assert f"{line} (&lt;b&gt;\ufffd[2J)" in page.render(page.Overview(status, (), 0.0)).decode()
+    lines = metrics.render(metrics.MetricSources(status, metrics.Counters(), {}, 0, 0, {})).splitlines()
+    assert {
+        'raftctl_database_role{server="tcp://h1:8089",role="primary"} 1',
+        'raftctl_database_role{server="tcp://h2:8089",role="primary"} 0',
+        'raftctl_database_lag_seconds{server="tcp://h2:8089"} 25.4',
+        'raftctl_database_can_take_over{server="tcp://h2:8089"} 0',
+        'raftctl_database_copy_seconds{server="tcp://h2:8089"} 200',
+        'raftctl_database_saved_copies{server="tcp://h2:8089"} 0',
+    } <= set(lines)
+
+
+@pytest.mark.parametrize(
+    "database, loss",
+    [
+        (STALE, "about the last 25 s of the writes on h1 (its offset is at least 7 behind)"),
+        (DatabaseRow(DatabaseRole.REPLICA, "empty", unfit=UnfitReason.EMPTY), "lacks all writes"),
+        (DatabaseRow(DatabaseRole.REPLICA, unfit=UnfitReason.UNKNOWN), "any number"),
+        (FIT._replace(unfit=UnfitReason.UNWATCHED), "any number"),
+        (STALE._replace(unfit=UnfitReason.UNWATCHED), "any number"),
+        (FIT, "the very last"),
+    ],
+)
+def test_the_loss_is_never_understated(database, loss):
+    summary = ReplicationSummary(address("h1"), has_had_primary=True)
+    assert loss in databases.describe_loss("h2", database, [row("h1")], summary)
