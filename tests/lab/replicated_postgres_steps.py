@@ -150,7 +150,7 @@ def twins(site):
     site.follow_recipe()
     agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
     site.wait("the replica", lambda: site.values(H2))
-    agent(site, H1, "demote")
+    agent(site, H1, "demote", "RAFTCTL_PLANNED=1")
     site.run(H1, f"systemctl start {site.database.unit}")
     histories = set()
     for host in H2, H1:
