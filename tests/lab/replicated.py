@@ -8,8 +8,10 @@ import concurrent.futures
 import contextlib
 import ctypes
 import functools
+import glob
 import itertools
 import json
+import os
 import re
 import shlex
 import socket
@@ -19,7 +21,7 @@ import time
 from pathlib import Path
 
 import repository
-from hosts import BOOT_LIMIT_S, HOSTS, expect, in_parallel, load_lab, wait_for
+from hosts import BOOT_LIMIT_S, HOSTS, RAFTCTL, SECRET, Failed, expect, in_parallel, load_lab, wait_for
 
 VIP = "10.77.0.50"
 PASSWORD = "lab-Passw0rd"
@@ -52,7 +54,7 @@ class Database:
     program = ""  # a command that exists only if the packages are installed
     unit = ""  # the systemd unit of the database's processes
     port = 0
-    copies = ""  # a shell pattern for the paths that `save` prints
+    copies = ""  # a glob pattern for the paths that `save` prints
     unsynced_s = 0.0  # a crash may take this much of the latest writes from the primary's own disk
 
     start = ""  # starts the database as the package's installation does
@@ -117,19 +119,24 @@ def is_on(host):
     return _lab.is_on(host)
 
 
+def _in_proc(host):
+    """Return the directory of the host's init process in /proc, which can be read even if that is frozen."""
+    for group in _lab.cgroups(host)[:1]:
+        with contextlib.suppress(OSError):
+            for pid in Path(group, "host/payload/init.scope/cgroup.procs").read_text().split():
+                return Path("/proc", pid)
+    return Path("/nonexistent")
+
+
 def has_vip(host):
-    """Ask this machine's kernel, which also answers for a frozen host."""
     with contextlib.suppress(OSError):
-        for pid in (
-            Path(_lab.cgroups(host)[0], "host/payload/init.scope/cgroup.procs").read_text().split()[:1]
-        ):
-            routes = Path(f"/proc/{pid}/net/fib_trie").read_text()
-            return bool(re.search(rf"\|-- {VIP}\n(\s+/.*\n)*?\s+/32 host LOCAL", routes))
+        routes = (_in_proc(host) / "net/fib_trie").read_text()
+        return bool(re.search(rf"\|-- {VIP}\n(\s+/.*\n)*?\s+/32 host LOCAL", routes))
     return False
 
 
 def holders():
-    return [host for host in HOSTS if _lab.cgroups(host) and has_vip(host)]
+    return list(filter(has_vip, HOSTS))
 
 
 class Clients:
@@ -205,6 +212,12 @@ class Site:
         self._archive = None if has_packages else repository.download(lab, HOSTS[0], database.packages)
         self._in_switch(_BLOCK.format(port=database.port))
         self._is_used = False
+        # Compile it only once, for the hosts' Python.
+        self._program = os.path.join(lab.directory, "raftctl")
+        lab.copy_program(HOSTS[0])
+        self.run(HOSTS[0], f"{RAFTCTL} pack --compile -o /opt/raftctl")
+        lab("pull", f"{HOSTS[0]}:/opt/raftctl", self._program)
+        os.chmod(self._program, 0o755)
 
     # --- installation
 
@@ -219,7 +232,8 @@ class Site:
         self.servers, self.config, self.saved, self.copies = list(servers), {}, set(), []
 
         def prepare(host):
-            self.lab.install_program(host)
+            self.lab("push", self._program, f"{host}:/usr/local/bin/")
+            self.lab.write(host, {"secret": SECRET})
             if host in servers:
                 if self._archive:
                     repository.add(self.lab, host, self._archive)
@@ -245,16 +259,16 @@ class Site:
         text = json.dumps({key: value for key, value in merged.items() if value is not None})
         self.on(HOSTS, f"echo {shlex.quote(text)} > /etc/raftctl/config.json && sync -f /etc")
 
-    def start(self, options="", **keys):
+    def start(self, **keys):
         self.configure(**keys)
-        self.on(HOSTS, f"raftctl svcinstall --now {options} && sync -f /etc")
+        self.on(HOSTS, "raftctl svcinstall --now && sync -f /etc")
         self.clients = Clients(self)
 
-    def install(self, servers=HOSTS[:2], options="", **keys):
+    def install(self, servers=HOSTS[:2], **keys):
         """Install as a user does who has data on the first host."""
         self.prepare(servers)
         self.follow_recipe()
-        self.start(options, **keys)
+        self.start(**keys)
         self.settle()
         self.verify(may_copy=True)
 
@@ -341,9 +355,9 @@ class Site:
         return json.loads(self.ask(host, "raftctl status --json", None) or "{}")
 
     def problems(self, host=None):
-        """Return code → the whole problem as text."""
+        """Return the problems of `status`, with their hints."""
         found = self.status(host).get("problems", ())
-        return {each["code"]: json.dumps(each) for each in found if each["code"] not in _HISTORY}
+        return [each for each in found if each["code"] not in _HISTORY]
 
     def is_primary(self, host):
         with contextlib.suppress(OSError), session(self.database, _lab.ipv4(host), 1.0) as client:
@@ -387,12 +401,13 @@ class Site:
         expect(not self.clients.since(start), "a write was acknowledged")
 
     def list_copies(self, host):
-        return self.ask(host, f"ls -d {self.database.copies}", None).split()
+        root = str(_in_proc(host) / "root")
+        return [path[len(root) :] for path in glob.glob(root + self.database.copies)]
 
     def settle(self, allowed=()):
         """Wait until all replicas follow and `status` has no problem whose code is not in `allowed`.
 
-        Like an operator, read and remove each copy that `status` names.
+        Like an operator, read and remove each copy that `status` names, and clear past failures.
         """
         state = ""
 
@@ -412,6 +427,8 @@ class Site:
             reply = self.status()
             codes = {each["code"] for each in reply.get("problems", ())} - _HISTORY - set(allowed)
             state = f"problems: {codes}"
+            if "resource_failed" in codes:
+                self.on(self.servers, "systemctl reload raftctl", None)
             return reply and not codes and holders() == found and found
 
         end = time.monotonic() + self.limit_s
@@ -422,8 +439,8 @@ class Site:
         expect(self.primaries() == found, f"{self.primary} is not the only primary")
 
     def _collect_copies(self):
-        for host, paths in zip(self.servers, in_parallel(self.list_copies, self.servers)):
-            for path in paths:
+        for host in self.servers:
+            for path in self.list_copies(host):
                 self.wait(f"status names {path}", lambda path=path: path in str(self.problems()))
                 self.saved.update(map(int, self.run(host, self.database.read_copy(path)).split()))
                 self.copies.append(host)
@@ -458,8 +475,16 @@ class Site:
         self.saved, self.copies = set(), []
         return len(lost)
 
-    def show_logs(self):
+    @contextlib.contextmanager
+    def logs_on_failure(self):
+        try:
+            yield
+        except Failed:
+            self._show_logs()
+            raise
+
+    def _show_logs(self):
         for host in filter(is_on, HOSTS):
             log = self.database.log if host in self.servers else ""
-            line = f"raftctl status; journalctl -u raftctl -o short-precise --no-pager -n 70; {log}"
+            line = f"raftctl status; journalctl -u raftctl -o cat --no-pager -n 100; {log}"
             self.lab.run(host, line, status=None)

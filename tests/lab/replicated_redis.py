@@ -25,7 +25,7 @@ class Redis(Database):
     program = "redis-server"
     unit = "redis-server.service"
     port = 6379
-    copies = "/var/backups/redis-*.rdb"
+    copies = "/var/backups/redis-[0-9]*.rdb"
     # With `appendfsync everysec`, a write may wait 2 s for the previous fsync, and then for its own.
     unsynced_s = 3.0
 

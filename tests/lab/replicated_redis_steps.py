@@ -137,6 +137,22 @@ def chain(site):
 
 
 @installs
+def resynchronized(site):
+    """A replica that has copied the primary again by itself has no position until that is on its disk."""
+    site.prepare()
+    site.follow_recipe()
+    agent(site, H1, "promote", "first")
+    agent(site, H2, f"follow {H1}", "first")
+    site.run(H2, f"{CLI} config set rdb-key-save-delay 600000000 && {CLI} bgrewriteaof")
+    expect("unknown" not in agent(site, H2, "position"), "an ordinary rewrite hides the position")
+    site.run(H2, f"{CLI} replicaof no one && {CLI} replicaof {H1} 6379")
+    site.wait("the copy", lambda: site.succeeds(H2, f"{CLI} role | grep -x connected"))
+    expect("unknown" in agent(site, H2, "position"), "the position names data that is not on the disk")
+    site.run(H2, f"{CLI} config set rdb-key-save-delay 0 && kill -KILL $(pgrep -P $({PID}))")
+    site.wait("the position", lambda: "unknown" not in agent(site, H2, "position"))
+
+
+@installs
 def from_hooks(site):
     """A site of 1.6.19 with that release's recipe keeps running after the upgrade, and then moves over."""
     site.prepare()
@@ -177,4 +193,4 @@ def from_hooks(site):
     recover(site)
 
 
-STEPS = (busy, password, refusals, secrets, chain, from_hooks)
+STEPS = (busy, password, refusals, secrets, chain, resynchronized, from_hooks)

@@ -97,7 +97,7 @@ def disconnected(site):
         fall_behind(site, replica)
         reason = site.run(WITNESS, f"raftctl transfer {replica} 2>&1", 1)
         expect("database" in reason or "replica" in reason, f"transfer does not say why: {reason}")
-        site.wait("status reports the stale replica", site.problems)
+        site.wait("status reports the stale replica", lambda: "could take over" in str(site.problems()))
         site.run(WITNESS, f"raftctl transfer {replica}", 1)
         site.run(WITNESS, f"raftctl drain {primary}", 1)
     recover(site)
@@ -419,6 +419,9 @@ def first_primary(site):
     site.prepare(with_data=(H1, H2))
     site.run(H1, site.database.add(-1))
     site.follow_recipe()
+    site.configure()
+    refusal = site.run(H1, "raftctl svcinstall --now --hardened 2>&1", (1, 2))
+    expect("replication" in refusal, f"the refusal of a hardened service does not name its cause: {refusal}")
     site.start()
     site.wait("status names the way out", lambda: "raftctl promote" in str(site.problems()))
     expect(not holders(), "a host has the VIP")
@@ -436,8 +439,7 @@ def added_and_undone(site):
     site.start(replication=None, vip=None)
     site.follow_recipe()
     site.configure(replication=site.database.agent, vip=VIP)
-    for host in HOSTS:
-        site.run(host, "raftctl apply")
+    site.on(HOSTS, "raftctl apply")
     recover(site, may_copy=True)
     site.run(H1, site.database.undo, 1)
     site.configure(replication=None, vip=None)
@@ -449,16 +451,6 @@ def added_and_undone(site):
     site.boot(H1)
     site.wait("a writable database", lambda: site.is_primary(H1))
     site.verify()
-
-
-@step
-@installs
-def hardened(site):
-    """A switchover, a failover and a copy work under a hardened service."""
-    site.install(options="--hardened")
-    switchovers(site)
-    partition(site)
-    frozen(site)
 
 
 @step

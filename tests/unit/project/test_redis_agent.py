@@ -1,5 +1,6 @@
 """The agent of the Redis recipe, with replies as Redis 7.0 gives them. `tests/lab/replication` uses Redis."""
 
+import signal
 import subprocess
 from pathlib import Path
 
@@ -21,12 +22,13 @@ INFO = {
 KNOWN = f"7f3a {2**53 + 1}"
 PROGRAMS = {
     "setpriv": 'shift 5; exec "$@"',
-    "systemctl": "",
+    "systemctl": "cat unit",
+    "sync": "",
     "redis-cli": """\
 [ ! -e hangs ] || exec sleep 600
 case $* in
 *role) sed -n 's/^role://p' info ;;
-*"config get"*) printf 'name\\n.\\n' ;;
+*"config get"*) printf '%s\\n' dir . appenddirname . ;;
 *--no-raw) cat >> commands; cat info ;;
 esac""",
 }
@@ -52,18 +54,20 @@ def run(root, verb, *, error="", promotion="first", planned="1", **fields):
 
 
 @pytest.mark.parametrize(
-    "fields, is_marked, line",
+    "fields, file, line",
     [
-        ({"role": "master"}, False, f"primary {KNOWN}"),
-        ({}, False, f"replica {KNOWN}"),
-        ({"repl_backlog_active": 0, "db3": "keys=1,expires=0,avg_ttl=0"}, False, "replica unknown"),
-        ({"repl_backlog_active": 0}, False, "replica empty"),
-        ({"repl_backlog_active": 0}, True, "replica unknown"),
+        ({"role": "master"}, "other", f"primary {KNOWN}"),
+        ({}, "other", f"replica {KNOWN}"),
+        ({"repl_backlog_active": 0, "db3": "keys=1,expires=0,avg_ttl=0"}, "other", "replica unknown"),
+        ({"repl_backlog_active": 0}, "other", "replica empty"),
+        ({"repl_backlog_active": 0}, "replicated", "replica unknown"),
+        ({"aof_rewrite_in_progress": 1}, "appendonly.aof.2.incr.aof", f"replica {KNOWN}"),
+        ({"aof_rewrite_in_progress": 1}, "temp-appendonly.aof.incr", "replica unknown"),
+        ({"aof_rewrite_scheduled": 1}, "other", "replica unknown"),
     ],
 )
-def test_an_offset_counts_only_with_a_backlog(tmp_path, fields, is_marked, line):
-    if is_marked:
-        (tmp_path / "replicated").touch()
+def test_an_offset_counts_only_with_a_backlog_and_its_data_on_disk(tmp_path, fields, file, line):
+    (tmp_path / file).touch()
     output = run(tmp_path, "position", **fields).stdout
     assert output == f"{line} pid=88\n"
     assert parse_position(output)[0].role is not DatabaseRole.DOWN
@@ -77,16 +81,23 @@ def test_a_redis_that_loads_or_refuses_a_command_has_no_position(tmp_path, verb,
 
 
 @pytest.mark.parametrize("role", ["master", "slave"])
-def test_demote_changes_only_a_primary(tmp_path, role):
+def test_demote_changes_only_a_primary_and_makes_its_log_durable(tmp_path, role):
+    (tmp_path / "last.aof").touch()
     assert run(tmp_path, "demote", role=role).returncode == 0
+    assert ("sync -d ././last.aof" in (tmp_path / "arguments").read_text()) == (role == "master")
     assert ("replicaof" in (tmp_path / "commands").read_text()) == (role == "master")
     assert "systemctl" not in (tmp_path / "arguments").read_text()
 
 
-def test_demote_kills_a_redis_that_hangs(tmp_path):
+@pytest.mark.parametrize("state", ["active", "deactivating", "activating"])
+def test_demote_kills_a_redis_that_does_not_answer_unless_it_is_starting(tmp_path, state):
     (tmp_path / "hangs").touch()
-    assert run(tmp_path, "demote", planned="").returncode == 0
-    assert "systemctl kill -s KILL redis-server" in (tmp_path / "arguments").read_text()
+    with subprocess.Popen(["sleep", "600"]) as redis:
+        (tmp_path / "unit").write_text(f"MainPID={redis.pid}\nActiveState={state}\n")
+        status = run(tmp_path, "demote", planned="").returncode
+        redis.terminate()
+    assert status == 0
+    assert -redis.returncode == (signal.SIGTERM if state == "activating" else signal.SIGKILL)
 
 
 def test_a_replica_can_log_in_only_to_the_promotion_that_it_follows(tmp_path):
