@@ -370,6 +370,8 @@ class LeaderRole:
             return self._takeover.decide(now, self._record, leadership._replace(must_claim=False))
         if newer and not self._switchovers.is_busy:
             self._switchovers.request(0, newer, blocker, None)
+            # This leader could supersede the record, so its successor need not wait or fence again.
+            plan = plan._replace(propose=None if self._record.done else encode_done(self._record.index))
         return plan._replace(blocker=blocker, due=now.plus(_GATE_POLL_NS))
 
     def _advance_follower_runs(self, now: Instant) -> None:

@@ -27,6 +27,8 @@ from support.fake_cluster import Host, World
 
 MAX_LAG_MS = 10_000
 STEP_MS = 5
+# Longer than an election, the takeover delay and any wait at the gate.
+TAKEOVER_MS = 9000
 
 
 class Server:
@@ -248,3 +250,24 @@ def running(replicas: int = 1) -> Site:
     site.run(2000)
     assert site.primaries == site.servers[:1]
     return site
+
+
+def stale_site():
+    """Return a site whose primary is lost, and whose replica is beyond `maxLag`."""
+    site = running()
+    h1, h2 = site.servers
+    h2.is_linked = False
+    site.run(MAX_LAG_MS + 2000)
+    h1.power_off()
+    site.run(TAKEOVER_MS)
+    return site, h1, h2
+
+
+def cut_link_at_demotion(primary, replica):
+    def write_alone():
+        replica.is_linked = False
+        primary.writes.append(-1)
+        primary.site.acknowledged.append(-1)
+        primary.before_demote = lambda: None
+
+    primary.before_demote = write_alone
