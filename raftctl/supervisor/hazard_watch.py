@@ -56,7 +56,7 @@ class HazardWatch:
 
     def _inspect(self, loaded: Config, node: NodeConfig) -> list[Defect] | None:
         """Return the hazards, or None to keep the last result."""
-        paths = [GENERATED_UNITS, disk_check.FSTAB] if node.services else []
+        paths = [GENERATED_UNITS, disk_check.FSTAB] if node.services or node.replication else []
         inputs = node, list(map(file_version, paths + [script.argv[0] for _, script in node.scripts]))
         started_ns = time.monotonic_ns()
         if inputs == self._inputs and started_ns < self._expires_ns:

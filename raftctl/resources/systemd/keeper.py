@@ -223,6 +223,7 @@ class KeeperUnit:
         self._status: ipc.KeeperStatus | None = None
         self._is_resolving = False
         self._demote = ""  # the text of that script, once it is written
+        self._demote_error = ""
         context.reports.add(ipc.KeeperStatus, lambda: self._status)
 
     def follow(self, report: Report) -> None:
@@ -251,7 +252,7 @@ class KeeperUnit:
             self._check_agent()
             if self._is_running():
                 self._failure = ""
-            self._report(self._failure)
+            self._report(self._failure or self._demote_error)
             if not (self._is_running() or self._process):
                 self._start()
         except OSError as error:
@@ -262,13 +263,13 @@ class KeeperUnit:
 
         def write(text: str) -> None:
             self._is_resolving = False
+            self._demote_error = ""
             try:
                 if text != self._demote:
                     write_atomic(os.path.join(self._file.directory, _DEMOTE), os.fsencode(text))
                     self._demote = text
             except OSError as error:
-                self._failure = f"cannot write to {self._file.directory}: {reason(error)}"
-                self._report(self._failure)
+                self._demote_error = f"cannot write to {self._file.directory}: {reason(error)}"
 
         node = self._context.config
         if node.replication and not self._is_resolving:

@@ -331,6 +331,22 @@ def test_the_watch_runs_the_rules_again_only_after_a_change(host, monkeypatch):
     assert poll() == poll() == (3, [1, 0])
 
 
+def test_the_watch_notices_a_change_to_the_unit_of_a_database(host, monkeypatch):
+    runs = []
+    polls = []
+    monkeypatch.setattr(hazards, "find_hazards", lambda *args: runs.append(1) or [])
+    monkeypatch.setattr(hazard_watch, "GENERATED_UNITS", str(host.directory / "generator"))
+    loop = SimpleNamespace(
+        in_thread=lambda name, call, on_done: on_done(call()), after=lambda _, call: polls.append(call)
+    )
+    loaded = host.configure("web", replication="/bin/true")
+    hazard_watch.HazardWatch(loop, lambda: (loaded, loaded.nodes[0]._replace(services=())), print)
+    polls.pop()()
+    (host.directory / "generator").mkdir()
+    polls.pop()()
+    assert len(runs) == 2
+
+
 # --- the hazards
 
 

@@ -16,6 +16,7 @@ from support.fake_systemctl import FakeSystemctl
 
 from raftctl import ipc
 from raftctl.config import locate
+from raftctl.config.schema import Replication
 from raftctl.failover.model import Report, Script
 from raftctl.failover.unit_lease import Terms
 from raftctl.failover.units import KillReason
@@ -256,3 +257,21 @@ def test_a_keeper_that_is_not_running_is_reported_and_started_again(machine, mon
         assert [terms.groups for terms in created] == [()]
         with open(os.path.join(machine.file.directory, "alive"), "r+b", buffering=0):
             run_until(lambda: context.reports.current(ipc.KeeperStatus) == ipc.KeeperStatus())
+
+
+def test_p10_a_host_with_only_a_database_gets_a_keeper_that_can_demote_it(machine, monkeypatch):
+    fake = FakeSystemctl(machine.directory / "bin")
+    fake.write("systemd-run", "exit 0")
+    monkeypatch.setenv("PATH", f"{fake.directory}:{os.environ['PATH']}")
+    script = Path(machine.file.directory, "demote.sh")
+    config = machine.node._replace(replication=Replication(Script(("/bin/echo",), HOUR)))
+    loop = Loop()
+    unit = keeper.KeeperUnit(NodeContext(loop, logging.getLogger("keeper"), config), lambda: None)
+    deadline_ns = loop.now() + 60 * SECOND
+    loop.at(deadline_ns, lambda: None)
+    with contextlib.closing(loop), contextlib.closing(unit):
+        unit.follow(Report())
+        loop.run(lambda: script.exists() or loop.now() >= deadline_ns)
+        wait_for(fake.calls, "the start of the keeper")
+    assert subprocess.run(["sh", script], capture_output=True, check=True).stdout == b"demote\n"
+    assert not script.stat().st_mode & 0o077, "it has the service's environment"
