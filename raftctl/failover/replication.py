@@ -217,7 +217,9 @@ def count_reached(primary: PrimaryRecord, position: DataPosition) -> int:
     same = [number for number, each in enumerate(primary.samples) if each.history == position.history]
     if not (same and contains(primary, position)):
         return 0
-    return same[0] + sum(primary.samples[number].offset <= position.offset for number in same)
+    reached = sum(primary.samples[number].offset <= position.offset for number in same)
+    # A replica can take the name of a new history before it has the end of the previous one.
+    return reached and same[0] + reached
 
 
 def is_complete(primary: PrimaryRecord, position: DataPosition) -> bool:
@@ -314,8 +316,8 @@ def claim(primary: PrimaryRecord, host: str, position: DataPosition, promotion: 
     if not position.is_known:
         return fresh
     histories = [each.history for each in (*primary.forks, *primary.samples[-1:])]
-    forks = primary.forks[: histories.index(position.history)] if contains(primary, position) else ()
     count = count_reached(primary, position)
+    forks = primary.forks[: histories.index(position.history)] if count else ()
     age_ms = sum(each.age_ms for each in primary.samples[count : count + 1])
     return add_sample(fresh._replace(samples=primary.samples[:count], forks=forks), position, age_ms)
 

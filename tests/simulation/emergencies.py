@@ -6,9 +6,11 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from raftctl.cluster.requests import RequestKind
 from raftctl.cluster.takeover import STOPPING_TTL_NS
-from raftctl.failover.model import Emergency, Kind, Resource, State
+from raftctl.failover.model import DATABASE, Emergency, Kind, Resource, State
+from raftctl.resources.settings import configured_resources
 from raftctl.resources.systemd.guards import FlagState
 from raftctl.util.quantities import MILLISECOND, SECOND
+from simulation.agents import AgentProcess
 from simulation.units import StopFault
 
 if TYPE_CHECKING:
@@ -47,7 +49,8 @@ class File:
 def start(host: Host) -> None:
     vips = [Resource(Kind.VIP, address, 2 * SECOND, prefix=32) for address in host.file.vips]
     units = [Resource(Kind.UNIT, name, 90 * SECOND) for name in host.file.services]
-    host.emergency = Emergency((*vips, *units), 1.0, host.supervisor.loop.now())
+    roles = [each for each in configured_resources(host.supervisor.config) if each.name == DATABASE]
+    host.emergency = Emergency((*roles, *vips, *units), 1.0, host.supervisor.loop.now())
     host.emergency_excuse = ""
     _track_silence(host, host.emergency)
     _start_once_stopped(host, host.emergency, has_frozen=bool(host.supervisor.report.frozen))
@@ -60,10 +63,19 @@ def _start_once_stopped(host: Host, emergency: Emergency, *, has_frozen: bool) -
     if has_frozen and host.supervisor and host.supervisor.report.state in (State.STOPPING, State.STARTING):
         host.world.after(200 * MILLISECOND, lambda: _start_once_stopped(host, emergency, has_frozen=True))
         return
-    for resource in emergency.resources:
+    if host.database:
+        host.local_data = host.local_data.after_emergency()
+        steps = host.database.promote(f"emergency{host.world.now}", is_emergency=True)
+        AgentProcess(host.database, steps, lambda outcome: _start_rest(host, emergency))
+    else:
+        _start_rest(host, emergency)
+
+
+def _start_rest(host: Host, emergency: Emergency) -> None:
+    for resource in emergency.resources if host.emergency == emergency else ():
         if resource.kind is Kind.VIP:
             host.world.kernels.keep(host, resource.name)
-        else:
+        elif resource.kind is Kind.UNIT:
             host.flag = FlagState.DETACHED
             host.units[resource.name].cgroup.thaw()
             host.units[resource.name].start()
@@ -113,6 +125,9 @@ def stop(host: Host) -> None:
         unit.reset_failed()
     for address in host.world.kernels.addresses_at(host):
         host.world.kernels.remove(host, address)
+    if host.database and host.database.is_primary:
+        AgentProcess(host.database, host.database.demote(is_planned=True), lambda outcome: stop(host))
+        return
     host.flag = FlagState.FORBIDDEN
     host.emergency = Emergency()
     if host.supervisor:
@@ -142,6 +157,8 @@ def _start_unless_refused(host: Host, rng: Rng) -> None:
     if report is None or report.stop_error:
         return
     if report.state not in (State.STOPPED, State.UNMANAGED) and not report.frozen:
+        return
+    if host.world.replication.databases and not (host.database and host.database.may_serve):
         return
     start(host)
     if rng.chance(0.5):  # otherwise it is likely to adopt the resources

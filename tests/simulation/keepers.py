@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from raftctl.failover.model import DATABASE
 from raftctl.failover.unit_lease import Terms
 from raftctl.resources.systemd.guards import FlagState
+from simulation.agents import AgentProcess
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -89,6 +91,7 @@ class Keeper:
                 self._world.announce(self._host.name, "systemd enforces the lease")
                 self._terms = terms._replace(has_expired=True)
                 self._host.flag = FlagState.FORBIDDEN
+                self._demote()
                 yield from self._stop_in_order()
             elif self._now_ns < terms.kill_at_ns:
                 yield min(terms.kill_at_ns - self._now_ns, self._poll_ns)
@@ -97,9 +100,19 @@ class Keeper:
             else:
                 yield self._poll_ns
 
+    @property
+    def _units(self) -> list[str]:
+        return [name for (name,) in self._terms.groups if name != DATABASE]
+
+    def _demote(self) -> None:
+        database = self._host.database
+        if (DATABASE,) in self._terms.groups:
+            self._world.ledger.count("a demotion by the keeper")
+            AgentProcess(database, database.demote(is_planned=False), lambda outcome: None)
+
     def _kill_all(self) -> bool:
         """Return True if the units were down already."""
-        units = [self._unit(name) for (name,) in self._terms.groups]
+        units = [self._unit(name) for name in self._units]
         were_down = all(unit.status.is_down for unit in units)
         for unit in units:
             if unit.status.phase != "stop-post":
@@ -115,7 +128,7 @@ class Keeper:
             self._world.fail("P6.4: the keeper stops the units of a live supervisor", host.name)
 
     def _stop_in_order(self) -> Iterator[int]:
-        for (name,) in self._terms.groups:
+        for name in self._units:
             if not self._is_due or self._host.flag is FlagState.DETACHED:
                 return
             kill_at_ns = self._terms.kill_at_ns

@@ -36,6 +36,7 @@ def must_take_over(world: World, follow_advice: Callable[[World], None]) -> None
     # A fault that has several steps may have struck again since the first healing.
     world.allows_follow_ups = False
     faults.heal(world)
+    world.replication.must_converge(follow_advice)
     serving = _settle(world, follow_advice)
     others = [host for host in world.hosts if host is not serving]
     if 2 * len(others) <= len(world.hosts) or not any(host.eligibility.priority for host in others):
@@ -68,7 +69,8 @@ def _settle(world: World, follow_advice: Callable[[World], None]) -> Host:
     attended_at = world.now
     while True:
         serving = _find_serving(world)
-        if not (serving and all(_is_settled(host, serving) for host in world.hosts)):
+        is_replicated = not world.replication.databases or world.replication.has_converged
+        if not (serving and is_replicated and all(_is_settled(host, serving) for host in world.hosts)):
             follow_advice(world)
             attended_at = world.now
         elif world.now - attended_at > _UNATTENDED_NS:
@@ -92,7 +94,7 @@ def _is_settled(host: Host, serving: Host) -> bool:
     report = host.supervisor.report
     return (
         report.state is (State.RUNNING if host is serving and report.has_resources else State.STOPPED)
-        and process.is_healthy
+        and (process.is_healthy or not host.eligibility.priority)
         and process.instance in serving.process.machine.core.configuration.voters
         and not (process.published.pause.is_on or host.emergency.resources or report.changes)
     )

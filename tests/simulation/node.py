@@ -129,6 +129,7 @@ class Process(Ports):
             profile.log_bytes,
             profile.compare_ms * MS,
             fence_timeout_ns=HOOK_TIMEOUT_NS * profile.fences,
+            max_lag_ns=profile.max_lag_ms * MS if host.database else 0,
         )
         own = Identity(self.address, self.instance, self.incarnation, self.start_id, host.listed)
         self.machine = Node(
@@ -372,6 +373,7 @@ class Process(Ports):
             RequestKind.RERUN: self.world.transfers,
             RequestKind.FENCED: self.world.transfers,
             RequestKind.PAUSE: self.world.pauses,
+            RequestKind.PROMOTE: self.world.replication,
         }.get(request.kind, self.world.clients)
         requester.on_response(self, request.token, response)
 
@@ -394,6 +396,7 @@ class Process(Ports):
         if status.wait is None and status.view.role == LEADER and not status.record:
             emergencies.observe_takeover(self)
         self.published = status
+        self.world.ledger.observe(self, status)
         if self.host.supervisor:
             self.host.supervisor.on_publish(self, status)
         for decision in decisions:
@@ -480,6 +483,7 @@ _STEPS = {
     "expire": lambda process, token: process.machine.requests.expire(token),
     "bootstrap": lambda process: process.machine.call(process.now, Node.bootstrap),
     "report": lambda process, report: process.machine.receive_report(report),
+    "database": lambda process, report: process.machine.receive_database(process.now, report),
     "drain": lambda process, is_drained: process.machine.set_drained(is_drained),
     "off": lambda process, *proof: process.machine.call(
         process.now, lambda node, now: node.leadership.confirm_fenced(*proof)

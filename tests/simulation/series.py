@@ -37,6 +37,7 @@ class _Run(NamedTuple):
     excused: bool
     leaderless_ns: int
     overlaps: tuple[str, ...]
+    exercised: tuple[str, ...]
 
 
 class _Tally:
@@ -49,6 +50,7 @@ class _Tally:
         self.leaderless: dict[str, list[float]] = {}  # timed profiles only, in units of election max
         self.events = self.responses = self.excused = 0
         self.overlaps: collections.Counter[str] = collections.Counter()
+        self.exercised: collections.Counter[str] = collections.Counter()
 
     def add(self, name: str, runs: Sequence[_Run]) -> None:
         profile = PROFILES.get(name) or SHORT_PROFILES[name]
@@ -61,6 +63,7 @@ class _Tally:
             self.responses = self.responses + one.responses
             self.excused += one.excused or bool(one.overlaps)
             self.overlaps.update(one.overlaps)
+            self.exercised.update(one.exercised)
             if one.violation:
                 self.broken[name].append(one.seed)
                 print(f"{name} seed {one.seed}: {one.violation}", flush=True)
@@ -96,6 +99,7 @@ class _Tally:
             if spans
         ]
         lines += [f"  excused in {runs} runs: {why}" for why, runs in self.overlaps.most_common()]
+        lines += [f"  exercised in {runs} runs: {what}" for what, runs in self.exercised.most_common()]
         return lines + [
             f"  {name}: seeds {' '.join(map(str, sorted(seeds)))}"
             for name, seeds in self.broken.items()
@@ -181,6 +185,7 @@ def _batch(name: str, seeds: list[int]) -> list[_Run]:
                 bool(result.excuse),
                 result.leaderless_ns,
                 result.overlaps,
+                result.exercised,
             )
         )
     return found

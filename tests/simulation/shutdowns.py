@@ -31,6 +31,8 @@ def _switch_off(host: Host, off_ns: int | None) -> None:
         host.bring_up()
     else:
         world.announce(host.name, "is off")
+        if host.database:
+            host.database.shut_down(None)
         host.lose_power()
         if off_ns is not None:
             world.after(off_ns, host.bring_up)

@@ -23,6 +23,7 @@ from raftctl.util.addresses import abbreviate
 from raftctl.util.quantities import SECOND
 from simulation import emergencies, shutdowns
 from simulation.applications import HOOKS, LEAD, UNIT, UNITS
+from simulation.databases import ENGINES, Database
 from simulation.followers import FollowerFault
 from simulation.hosts import Host
 from simulation.profiles import FAST_TIMING, MS, Profile
@@ -43,8 +44,9 @@ _CHECK = schema.Check(
 _MONITOR = schema.Check(("/monitor",), schema.MONITOR_INTERVAL_NS, schema.MONITOR_TIMEOUT_NS, schema.FALL)
 # The words after `cluster with`, and how each changes the profile.
 _OPTIONS: dict[str, dict] = {
-    **{word: {} for word in (*_KINDS, "preempt", "no-raftctl")},
+    **{word: {} for word in (*_KINDS, "preempt", "no-raftctl", "witness")},
     "vip": {"vips": True},
+    **{name: {"vips": True, "engines": (name,)} for name in ENGINES},
     "fast-timeouts": {"timing": FAST_TIMING},
     "disk": {"disks": 1.0},
     "fence": {"fences": True},
@@ -73,6 +75,9 @@ _PROFILE = Profile(
     timing=Timing(schema.HEARTBEAT_NS, schema.ELECTION_MIN_NS, schema.ELECTION_MAX_NS),
     delays_ms=(schema.TAKEOVER_DELAY_NS // MS,),
     preempt_ms=schema.PREEMPT_DELAY_NS // MS,
+    max_lag_ms=schema.MAX_LAG_NS // MS,
+    seeded=(0,),
+    write_shares=(1.0,),
 )
 
 
@@ -101,12 +106,13 @@ class Story:
         self.log: list[str] = []
         self._since = 0
         addresses = tuple(f"tcp://h{number}:8089" for number in (1, 2, 3))
-        for priority in (150, 100, 50):
+        for priority in (150, 100, 0 if "witness" in options else 50):
             host = self.world.add_host(addresses)
             host.eligibility = EligibilityReport(priority, preempt="preempt" in options)
             host.is_down = "no-raftctl" in options
-            if not host.is_down:
-                host.start()
+        self.world.replication.install()
+        for host in self.world.hosts:
+            host.start()
         self.world.run_until(10 * SECOND)
         self._checker = StatusChecker(self.world)
         self.world.on_announce = lambda who, what: self.log.append(
@@ -159,6 +165,8 @@ def _status(host: Host) -> str:
         if world.applications.runs_at(host, kind)
     ]
     parts += [f"runs {' and '.join(running)}"] * bool(running)
+    if host.database and process:
+        parts += _describe_database(host.database, process.machine.promotions.objection)
     report = host.supervisor.report if host.supervisor else None
     if report and report.cause:
         parts.append(f"{report.eligibility.value.replace('_', ' ')} ({summarize(report.cause)})")
@@ -169,6 +177,12 @@ def _status(host: Host) -> str:
     for change in (*report.changes, *report.trials) if report else ():
         parts.append(f"{change.action.value} {change.name}: {change.state.value.replace('_', ' ')}")
     return ", ".join(parts)
+
+
+def _describe_database(database: Database, objection: str) -> list[str]:
+    parts = ["primary"] if database.is_primary else [objection] * bool(objection)
+    parts += [f"replica of {database.source.host.name}"] if database.is_streaming else []
+    return parts + [f"copies: {len(database.copies)}"] * bool(database.copies)
 
 
 def _leader(world: World) -> Host:
@@ -235,6 +249,10 @@ def _transfer(host: Host) -> None:
     host.world.transfers.request(
         _leader(host.world).process, host.process.instance, timeout_ms=200_000, by=f"root@{host.name}"
     )
+
+
+def _for_a_while(name: str) -> Callable[[Host, int], None]:
+    return lambda host, span_ns: setattr(host.database, name, host.world.now + span_ns)
 
 
 def _set(name: str, value: object, *, of_unit: bool = False) -> Callable[[Host], None]:
@@ -326,6 +344,12 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator ends the emergency on HOST": emergencies.stop,
     "the fence cannot reach HOST": _set("is_unplugged", True),
     "the fence needs N s more for HOST": lambda host, ns: setattr(host, "fence_delay_ns", ns),
+    "replication to HOST is cut for N s": _for_a_while("cut_until"),
+    "replication to HOST lags by N s": lambda host, ns: setattr(host.database, "lag_ns", ns),
+    "there is no room for a copy for N s on HOST": _for_a_while("full_until"),
+    "the database crashes on HOST": lambda host: host.database.crash(SECOND // 5),
+    "the database loses its data on HOST": lambda host: host.database.erase(SECOND // 5),
+    "operator promotes HOST": lambda host: host.world.replication.promote(host, host.database),
     "operator drains HOST": lambda host: host.set_drained(True),
     "operator transfers to HOST": _transfer,
     "operator confirms that HOST has stopped": lambda host: host.world.transfers.request(

@@ -14,10 +14,12 @@ from simulation.clocks import HostClock
 from simulation.followers import Followers
 from simulation.hosts import Host
 from simulation.joins import Joins, NullCheckers
+from simulation.ledger import Ledger
 from simulation.network import Network
 from simulation.operations import Operator
 from simulation.pauses import Pauses
 from simulation.profiles import Profile
+from simulation.replication import Replication
 from simulation.restores import RESTORED, OneLeader
 from simulation.rng import Rng
 from simulation.snapshots import ChunkTriggers
@@ -89,6 +91,8 @@ class World:
         self.transfers = Transfers(self)
         self.pauses = Pauses(self)
         self.operator = Operator(self)
+        self.ledger = Ledger(self)
+        self.replication = Replication(self)
         self.joins: Joins | None = None
         if profile.bootstrap == ("apart",):
             self.clients = self.joins = Joins(self)

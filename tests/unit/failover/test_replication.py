@@ -196,3 +196,9 @@ def test_p10_the_first_sample_covers_every_overdue_write_and_the_list_stays_shor
         assert now_ms < max_lag_ms or not count_reached(primary, at(f"a {overdue - 1}"))
         recent = next(offset for at_ms, offset in polls if at_ms > now_ms - max_lag_ms * 3 // 4)
         assert count_reached(primary, at(f"a {recent}"))
+
+
+def test_p10_a_replica_may_take_a_new_history_before_it_has_the_end_of_the_old_one():
+    primary = PRIMARY._replace(samples=(DataSample("a", 100), DataSample("b", 100)))
+    assert why_unfit(primary, "h3", at("b 5")) is UnfitReason.LAGGING
+    assert must_save(claim(primary, "h3", at("b 5"), "p3"), at("a 100"), "p1")

@@ -1,0 +1,175 @@
+"""The faults of a replicated database and its agent, and what an operator may do to it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Callable
+
+from raftctl.failover.database import LocalData
+from raftctl.util.quantities import MILLISECOND
+from simulation import shutdowns
+
+if TYPE_CHECKING:
+    from simulation.databases import Database
+    from simulation.rng import Rng
+    from simulation.world import World
+
+    Action = Callable[[World, Rng, Database], None]
+    Injector = Callable[[World, Rng], None]
+
+
+def _on(action: Action, *, primary_share: float) -> Injector:
+    """Aim `action` at the primary with the given probability, and otherwise at a replica."""
+
+    def inject(world: World, rng: Rng) -> None:
+        databases = [each for each in world.replication.databases if each.has_power]
+        is_primary = rng.chance(primary_share)
+        if databases:
+            database = rng.choice([each for each in databases if each.is_primary == is_primary] or databases)
+            world.trace("fault", f"at the database of {database.host.name}")
+            action(world, rng, database)
+
+    return inject
+
+
+def _span(rng: Rng, *longest_ms: int) -> int:
+    return rng.between(20, rng.choice(longest_ms)) * MILLISECOND
+
+
+def _for_a_while(name: str, *longest_ms: int) -> Action:
+    return lambda world, rng, database: setattr(database, name, world.now + _span(rng, *longest_ms))
+
+
+def _break_link(world: World, rng: Rng, database: Database) -> None:
+    """Cut only the replication. The replica may then be too far behind to continue the stream."""
+    database.cut_until = world.now + _span(rng, 1000, 4000, 20_000)
+    database.is_too_old = database.is_too_old or rng.chance(0.2)
+    database.is_streaming = database.is_streaming and rng.chance(0.5)
+
+
+def _lag(world: World, rng: Rng, database: Database) -> None:
+    database.lag_ns = _span(rng, 300, 2000, 12_000)
+    world.after(_span(rng, 5000, 20_000), setattr, database, "lag_ns", 0)
+
+
+def _crash(world: World, rng: Rng, database: Database) -> None:
+    if database.pid:
+        if rng.chance(0.5):
+            database.sync()  # the kernel has the writes
+        database.crash(_span(rng, 200, 200, 5000))
+
+
+def _restart(world: World, rng: Rng, database: Database) -> None:
+    """Restart it in an orderly way, as an upgrade of its package does."""
+    if database.pid:
+        database.shut_down(_span(rng, 200, 2000))
+
+
+def _erase(world: World, rng: Rng, database: Database) -> None:
+    world.ledger.erased.add(database)
+    database.erase(_span(rng, 200, 2000))
+
+
+def _lose_file(world: World, rng: Rng, database: Database) -> None:
+    database.host.lose_power()
+    database.host.local_data = LocalData()
+
+
+def _promote_by_hand(world: World, rng: Rng, database: Database) -> None:
+    """Promote a replica behind raftctl's back."""
+    if database.is_responsive and not database.is_primary and database.has_position and world.ledger.tenure:
+        world.ledger.note_stray(database)
+        database.become_primary("stray")
+
+
+def _choose(world: World, rng: Rng, database: Database) -> None:
+    world.replication.promote(rng.choice(world.hosts), database)
+
+
+def _choose_after_loss(world: World, rng: Rng, database: Database) -> None:
+    """Lose the primary while its replicas are far behind, and choose one of them."""
+    replicas = [each for each in world.replication.databases if each is not database]
+    span_ns = _span(rng, 8000)
+    for replica in replicas:
+        replica.cut_until = world.now + span_ns
+    world.follow_up(span_ns, _power_off, world, rng, database)
+    for replica in rng.sample(replicas, rng.choice((1, 1, 2))):
+        world.follow_up(span_ns + _span(rng, 8000), _choose, world, rng, replica)
+
+
+def _power_off(world: World, rng: Rng, database: Database) -> None:
+    """Cut the power for longer than a failover takes."""
+    host = database.host
+    if not host.is_down:
+        host.is_down = True
+        host.lose_power()
+        world.after(_span(rng, 6000, 12_000), host.bring_up)
+
+
+def _reboot(world: World, rng: Rng, database: Database) -> None:
+    shutdowns.shut_down(database.host, _span(rng, 1000, 6000))
+
+
+def _cut_off(world: World, rng: Rng, database: Database) -> None:
+    own = database.host.address
+    others = [address for address in world.addresses if address != own]
+    routes = [route for other in others for route in ((own, other), (other, own))]
+    world.network.cut(routes)
+    world.after(_span(rng, 2000, 8000), lambda: world.is_healed or world.network.heal(routes))
+
+
+def _strike_at_verb(world: World, rng: Rng, primary: Database) -> None:
+    """End the primary's tenure, and strike while one of the verbs that follow is running, or just after."""
+
+    def strike(database: Database) -> None:
+        target = database if rng.chance(0.7) else rng.choice(world.replication.databases)
+        name, action = rng.choice(list(_STRIKES.items()))
+        if target.has_power and not world.is_healed:
+            world.trace("fault", f"{name} at {target.host.name}")
+            action(world, rng, target)
+
+    for verb in rng.sample(("demote", "promote", "save", "follow"), rng.choice((1, 1, 2))):
+        world.replication.traps[verb] = lambda each: world.after(_span(rng, 40, 200, 1500), strike, each)
+    if primary.host.process and rng.chance(0.5):
+        world.transfers.request(primary.host.process, "")
+    else:
+        rng.choice((_crash, _power_off, _reboot, _cut_off))(world, rng, primary)
+
+
+def _stop_writing(world: World, rng: Rng) -> None:
+    world.replication.is_quiet = True
+    world.after(_span(rng, 3000, 12_000), setattr, world.replication, "is_quiet", False)
+
+
+_STRIKES: dict[str, Action] = {
+    "crash": _crash,
+    "power loss": lambda world, rng, database: database.host.lose_power(),
+    "long power loss": _power_off,
+    "power loss everywhere": lambda world, rng, database: [host.lose_power() for host in world.hosts],
+    "killed node": lambda world, rng, database: database.host.end_process("kill -9"),
+    "killed supervisor": lambda world, rng, database: (
+        database.host.process and database.host.kill_supervisor()
+    ),
+    "cut": _cut_off,
+    "broken link": _break_link,
+    "hang": _for_a_while("hung_until", 1000, 8000),
+}
+
+INJECTORS: dict[str, Injector] = {
+    "break_link": _on(_break_link, primary_share=0.0),
+    "lag_link": _on(_lag, primary_share=0.0),
+    "crash_database": _on(_crash, primary_share=0.6),
+    "restart_database": _on(_restart, primary_share=0.5),
+    "restart_replica": _on(lambda *args: args[2].is_primary or _restart(*args), primary_share=0.0),
+    "hang_database": _on(_for_a_while("hung_until", 1000, 8000, 25_000), primary_share=0.6),
+    "slow_agent": _on(_for_a_while("slow_until", 3000, 20_000), primary_share=0.5),
+    "no_room": _on(_for_a_while("full_until", 20_000), primary_share=0.7),
+    "erase_database": _on(_erase, primary_share=0.6),
+    "lose_database_file": _on(_lose_file, primary_share=0.5),
+    "stray_primary": _on(_promote_by_hand, primary_share=0.0),
+    "promote": _on(_choose, primary_share=0.1),
+    "promote_after_loss": _on(_choose_after_loss, primary_share=1.0),
+    "power_off_primary": _on(_power_off, primary_share=1.0),
+    "reboot": _on(_reboot, primary_share=0.6),
+    "strike_at_verb": _on(_strike_at_verb, primary_share=1.0),
+    "stop_writing": _stop_writing,
+}

@@ -1,0 +1,289 @@
+"""The acknowledged writes to a replicated database, and the checks for P10.
+
+The checks see only what the databases hold and what the faults have done. They use neither the rules in
+`raftctl.failover.replication` nor the record that those keep.
+"""
+
+from __future__ import annotations
+
+import collections
+import itertools
+from typing import TYPE_CHECKING
+
+from raftctl.util.quantities import MILLISECOND, SECOND
+from simulation.databases import Entry, Log
+
+if TYPE_CHECKING:
+    from raftctl.cluster.visible_state import NodeStatus
+    from simulation.databases import Database
+    from simulation.hosts import Host
+    from simulation.node import Process
+    from simulation.world import World
+
+# A failover may lose the writes of `maxLag` and this much more before its primary's trouble began (P10.4):
+# a second in which no sample is stored, and one poll.
+_LOSS_SLACK_NS = 2100 * MILLISECOND
+# It may also lose what the primary accepts during the trouble: three polls that time out, and the stop.
+_TROUBLE_NS = 21 * SECOND
+# A server that has been free of faults for this long has made its position known.
+_KNOWN_NS = 4 * SECOND
+# A primary that raftctl has not promoted is noticed by the next poll.
+_STRAY_NS = 2 * SECOND
+_LONG_AGO_NS = -(1 << 60)
+
+
+class _Tenure:
+    """The time from one promotion by the cluster to the next."""
+
+    def __init__(self, database: Database, record: int) -> None:
+        self.database = database
+        self.record = record
+        self.is_over = False
+        # It was demoted under the lease, and no fault has turned that into a failover.
+        self.is_switchover = False
+        self.is_closed = False  # its host has committed the end of `record`
+        self.logs: dict[Database, Log] = {}  # what each database had when it ended
+
+
+class Ledger:
+    """`counts` says how often each rule was put to the test."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._numbers = itertools.count(1)
+        self._histories = itertools.count(1)
+        self.counts: collections.Counter[str] = collections.Counter()
+        self.tenure: _Tenure | None = None
+        self.live: list[Entry] = []  # the writes that the next primary should have
+        self._served_ns = 0  # for how long primaries have accepted writes
+        self._written_ns: dict[Entry, int] = {}  # that time at each write
+        self._watched_ns = 0  # that time when the primary last answered, and its leader could commit
+        self._saved: set[Entry] = set()
+        self._copies = 0
+        self._served_record = 0  # the last takeover record under which a primary has had the VIP
+        self._was_cut_short = False  # a record has been closed before that, which may cost a copy (P10.8)
+        self.waived: dict[object, set[Entry]] = {}  # the losses that each command of an operator accepts
+        self._troubled_at: dict[Host, int] = collections.defaultdict(int)
+        self._entitled_at: dict[Database, int] = {}  # when each was last allowed to be a primary
+        self._strays: set[Database] = set()
+        self.erased: set[Database] = set()  # those that have lost their data since they were last promoted
+
+    def count(self, what: str) -> None:
+        self.counts[what] += 1
+
+    def new_history(self) -> str:
+        return f"H{next(self._histories)}"
+
+    def new_entry(self, history: str, *, is_write: bool) -> Entry:
+        return Entry(next(self._numbers), history, self._world.now, is_write)
+
+    def _is_current(self, database: Database) -> bool:
+        return bool(self.tenure and self.tenure.database is database and not self.tenure.is_over)
+
+    # --- writes
+
+    def seed(self, database: Database) -> None:
+        """Give `database` data from before raftctl, which only an operator may give up."""
+        entry = database.append(is_write=True)
+        database.sync()
+        self.live.append(entry)
+        self._written_ns[entry] = _LONG_AGO_NS
+
+    def write(self, database: Database) -> None:
+        entry = database.append(is_write=True)
+        self._written_ns[entry] = self._served_ns
+        if self._is_current(database) or (self.tenure is None and not database.host.emergency.resources):
+            self.live.append(entry)
+
+    def waive(self, command: object, database: Database) -> None:
+        """Note that an operator accepts the loss of whatever `database` lacks."""
+        self.waived.setdefault(command, set()).update(set(self.live) - set(database.log))
+
+    # --- only one primary
+
+    def tick(self, span_ns: int) -> None:
+        """Check the primaries, after `span_ns` has passed."""
+        world = self._world
+        tenure = self.tenure
+        serving = [each for each in world.replication.serving if each not in self._strays]
+        self._served_ns += span_ns if serving else 0
+        if tenure and tenure.database in serving:
+            self._served_record = tenure.record
+        if len(serving) > 1:
+            self._overlap("P10: two primaries accept writes from the VIP", *serving[:2])
+        troubled = [host for host in world.hosts if self._is_troubled(host)]
+        self._troubled_at.update(dict.fromkeys(troubled, world.now))
+        if troubled and tenure and not tenure.is_closed:
+            tenure.is_switchover = False
+        for database in serving if 2 * len(troubled) < len(world.hosts) else ():
+            if database.host not in troubled and self._answers(database):
+                self._watched_ns = self._served_ns
+        for database in world.replication.databases:
+            self._check_lease(database)
+
+    def _overlap(self, rule: str, one: Database, other: Database) -> None:
+        excuse = ""
+        for host in (one.host, other.host):
+            excuse = excuse or (host.emergency_excuse if host.emergency.resources else "")
+        self._world.overlap(rule, f"{one.host.name} and {other.host.name}", excuse)
+
+    def _is_troubled(self, host: Host) -> bool:
+        """Return True if a fault keeps `host` from talking to the cluster."""
+        process = host.process
+        network = self._world.network
+        is_cut = network.has_cuts and any(
+            network.is_cut(host.address, other.address) or network.is_cut(other.address, host.address)
+            for other in self._world.hosts
+        )
+        return is_cut or host.is_frozen or host.disk_hangs or not (process and host.supervisor_alive)
+
+    def _check_lease(self, database: Database) -> None:
+        world = self._world
+        host = database.host
+        process = host.process
+        is_stray = database in self._strays
+        if not database.is_primary:
+            self._strays.discard(database)
+        is_paused = host.has_journaled_pause or bool(process and process.store.pause.is_on)
+        # Only a running raftctl notices a stray primary, and only if the database answers.
+        is_unnoticed = is_stray and (
+            self._is_troubled(host) or not self._answers(database) or host.is_stopping
+        )
+        if (
+            not database.is_primary
+            or database.is_asleep
+            or (process and process.has_lease)
+            or host.emergency.resources
+            or (is_paused or is_unnoticed or self.tenure is None)
+        ):
+            self._entitled_at[database] = world.now
+        elif world.now - self._entitled_at.get(database, 0) > host.takeover_delay + _STRAY_NS * is_stray:
+            world.fail("P10: a primary without the lease", host.name)
+
+    def _answers(self, database: Database) -> bool:
+        return database.is_responsive and self._world.now >= database.slow_until + 7 * SECOND * bool(
+            database.slow_until
+        )
+
+    def note_stray(self, database: Database) -> None:
+        """Note that something other than raftctl has promoted `database`."""
+        self._strays.add(database)
+
+    # --- the end of a tenure
+
+    def _end(self, database: Database, *, is_switchover: bool) -> None:
+        if self._is_current(database):
+            self.tenure.is_over = True
+            self.tenure.is_switchover = is_switchover
+            self.tenure.logs = {each: each.log for each in self._world.replication.databases}
+
+    def note_demotion(self, database: Database) -> None:
+        """Note that `demote` is about to make `database` read-only."""
+        if self._is_current(database) and database in self._world.replication.serving:
+            self.write(database)
+        process = database.host.process
+        self._end(database, is_switchover=bool(process and process.has_lease and self._answers(database)))
+
+    def note_crash(self, database: Database) -> None:
+        self._troubled_at[database.host] = self._world.now
+        self._end(database, is_switchover=False)
+        if self.tenure and self.tenure.database is database and not self.tenure.is_closed:
+            self.tenure.is_switchover = False
+
+    def observe(self, process: Process, status: NodeStatus) -> None:
+        """Note when the last primary's host has closed its record. Until then, a fault makes a failover."""
+        tenure = self.tenure
+        record = status.last_record
+        if tenure is None or record is None:
+            return
+        if record.done and record.index > self._served_record:
+            self._was_cut_short = True
+        if record.index == tenure.record and record.done and process.host is tenure.database.host:
+            tenure.is_closed = True
+
+    # --- promotions
+
+    def check_promotion(self, database: Database, *, is_emergency: bool) -> None:
+        """Check that `database` may become the primary now."""
+        world = self._world
+        if is_emergency:
+            self.count("an emergency start")
+            self.waive(database, database)
+            return
+        for other in world.replication.databases:
+            if other is not database and other.is_writable and other not in self._strays and self.tenure:
+                self._overlap("P10: two primaries", database, other)
+        held = set(database.log)
+        waived = set().union(*self.waived.values())
+        lacking = [each for each in self.live if each not in held]
+        lost = [each for each in lacking if each not in waived]
+        if lacking:
+            world.announce(database.host.name, f"the database lacks {len(lacking)} acknowledged writes")
+        if len(lost) < len(lacking):
+            self.count("a loss that an operator has accepted")
+        self._check_loss(database, lost)
+        self.live = [each for each in database.log if each.is_write]
+        self.tenure = _Tenure(database, database.host.supervisor.report.record)
+        self._strays.discard(database)
+        self.erased.discard(database)
+        world.replication.on_promoted(database)
+
+    def _check_loss(self, database: Database, lost: list[Entry]) -> None:
+        world = self._world
+        tenure = self.tenure
+        name = database.host.name
+        if tenure is None:
+            self.count("a first primary")
+            if lost:
+                world.fail("P10: the first primary lacks data", name)
+            return
+        is_same = tenure.database is database
+        # What a crash has taken from the primary's own disk is not the switchover's loss.
+        if tenure.is_switchover and not is_same:
+            self.count("a switchover")
+            if lost:
+                world.fail("P10: a switchover loses writes", f"{name} lacks {len(lost)}")
+        else:
+            self.count(f"{'a restart in place' if is_same else 'a failover'}{' with a loss' * bool(lost)}")
+        if not lost:
+            return
+        age_ns = max(self._watched_ns, self._served_ns - _TROUBLE_NS) - self._written_ns[lost[0]]
+        if age_ns > world.profile.max_lag_ms * MILLISECOND + _LOSS_SLACK_NS:
+            world.fail("P10: a failover loses too much", f"{name} lacks the last {age_ns / SECOND:.1f} s")
+        for other, log in tenure.logs.items():
+            if other is not database and lost[0] in log and lost[0] in other.log and self._is_eligible(other):
+                world.fail("P10: a newer replica is passed over", f"{other.host.name} by {name}")
+
+    def _is_eligible(self, database: Database) -> bool:
+        """Return True if nothing has kept the host of `database` from offering it for some time."""
+        host = database.host
+        return (
+            self._world.now - self._troubled_at[host] > _KNOWN_NS
+            and database.has_position
+            and self._answers(database)
+            and not (host.is_drained or host.is_stopping)
+            and host.process.is_healthy
+            and not self.waived
+        )
+
+    # --- copies
+
+    def note_copy(self, database: Database, log: Log) -> int:
+        """Note a saved copy, and return its number."""
+        if self._world.profile.is_orderly and not self._was_cut_short:
+            self._world.fail("P10: a copy without a fault", database.host.name)
+        self._saved.update(log)
+        self._copies += 1
+        self.count("a copy")
+        self._world.announce(database.host.name, "the database is saved")
+        return self._copies
+
+    def check_discard(self, database: Database, log: Log) -> None:
+        """Check that `database` may replace its data with `log`."""
+        kept = set(log)
+        dropped = [each for each in database.log if each.is_write and each not in kept]
+        unseen = [each for each in dropped if each not in self._saved]
+        if unseen:
+            name = database.host.name
+            self._world.fail("P10: writes are discarded unseen", f"{name}: {len(unseen)}, from {unseen[0]}")
+        self.count("a discard of saved writes" if dropped else "a full copy that discards nothing")

@@ -1,0 +1,176 @@
+"""The databases of a run, with a client that writes through the VIP and an operator who runs `promote`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Callable
+
+from raftctl.cluster.promotion import encode_choice
+from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
+from raftctl.util.error_codes import ErrorCode
+from raftctl.util.quantities import MILLISECOND, SECOND
+from simulation.databases import ENGINES
+from simulation.vips import ADDRESSES
+
+if TYPE_CHECKING:
+    from simulation.databases import Database
+    from simulation.hosts import Host
+    from simulation.node import Process
+    from simulation.world import World
+
+_TICK_NS = 25 * MILLISECOND
+_TIMEOUT_NS = 1500 * MILLISECOND
+_FIRST_TOKEN = 1 << 42  # above the tokens of pauses
+# Enough for the longest backoff of a host and of `follow`, and for a copy after them.
+_SETTLE_NS = 150 * SECOND
+# The operator leaves the cluster alone for this long, and between two attempts.
+_PATIENCE_NS = 8 * SECOND
+
+
+class Replication:
+    """Does nothing in a profile without a database."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._rng = world.rng.child("replication")
+        self._engine = self._rng.choice(world.profile.engines or ("",))
+        self.databases: list[Database] = []
+        self._choices: list[Database] = []  # by token
+        self.traps: dict[str, Callable[[Database], None]] = {}  # by the verb whose next run springs it
+        self._write_share = 0.0
+        self.is_quiet = False  # the client does not write
+
+    def install(self) -> None:
+        """Give each server a database. One or several may have data, and one may be serving already."""
+        if not self._engine:
+            return
+        rng = self._rng
+        world = self._world
+        for host in world.hosts:
+            if host.eligibility.priority:
+                host.database = ENGINES[self._engine](host)
+                self.databases.append(host.database)
+        for database in rng.sample(self.databases, rng.choice(world.profile.seeded)):
+            database.become_primary("before")
+            world.ledger.seed(database)
+            if rng.chance(0.5):
+                database.shut_down(0)
+        self._write_share = rng.choice(world.profile.write_shares)
+        world.after(_TICK_NS, self._tick)
+
+    @property
+    def serving(self) -> list[Database]:
+        """The databases that accept writes from the VIP."""
+        holders = self._world.kernels.holders
+        return [each for each in self.databases if each.is_writable and (each.host, ADDRESSES[0]) in holders]
+
+    def _tick(self) -> None:
+        world = self._world
+        world.after(_TICK_NS, self._tick)
+        world.ledger.tick(_TICK_NS)
+        for database in self.databases:
+            database.tick()
+        for database in self.serving:
+            if not self.is_quiet and self._rng.chance(self._write_share):
+                world.ledger.write(database)
+
+    def on_exit(self, database: Database) -> None:
+        if database.host.supervisor:
+            database.host.supervisor.database_exits.poll()
+
+    def on_promoted(self, database: Database) -> None:
+        """Forget the losses that were accepted for this promotion. A request may still be under way."""
+        waived = self._world.ledger.waived
+        for command in list(waived):
+            if command is database or (command in range(len(self._choices)) and not self._choices[command]):
+                del waived[command]
+
+    # --- `raftctl promote`
+
+    def promote(self, via: Host, database: Database) -> None:
+        """Choose `database` through the node of `via`, if the status there shows it."""
+        process = via.process
+        target = database.host.process
+        status = process.published.replication if process and process.published else None
+        for server in status.servers if status and target else ():
+            if server.instance == target.instance:
+                self._world.trace(via.name, f"is asked to promote {database.host.name}")
+                self._world.ledger.waive(len(self._choices), database)
+                token = _FIRST_TOKEN + len(self._choices)
+                self._choices.append(database)
+                body = encode_choice(server.instance, server.offer)
+                process.post(("request", NodeRequest(token, RequestKind.PROMOTE, body)))
+                self._world.after(_TIMEOUT_NS, process.post, ("expire", token))
+
+    def on_response(self, process: Process, token: int, response: NodeResponse) -> None:
+        ledger = self._world.ledger
+        number = token - _FIRST_TOKEN
+        ledger.waive(number, self._choices[number])
+        self._choices[number] = None
+        if response.code is ErrorCode.REFUSED:
+            del ledger.waived[number]
+            self._world.announce(process.host.name, f"answers the operator: {response.refusal.describe()}")
+
+    # --- after the faults
+
+    def heal(self) -> None:
+        self.is_quiet = False
+        self.traps.clear()
+        now = self._world.now
+        for host in self._world.hosts if self.databases else ():
+            if not host.is_stopping:
+                host.bring_up()
+        for each in self.databases:
+            each.hung_until = each.cut_until = each.full_until = each.lag_ns = 0
+            each.slow_until = min(each.slow_until, now)
+
+    def must_converge(self, follow_advice: Callable[[World], None]) -> None:
+        """Check that there will be a primary that all replicas follow, without needless help."""
+        world = self._world
+        latest = world.now + _SETTLE_NS
+        attended_at = world.now
+        while self.databases and not self.has_converged:
+            if world.now >= latest:
+                world.fail("P10: the databases do not converge after healing", self._describe())
+            follow_advice(world)
+            if self.serving:
+                attended_at = world.now
+            elif world.now - attended_at > _PATIENCE_NS and (why := self._why_operator()):
+                attended_at = world.now
+                world.ledger.count(f"an operator is needed: {why}")
+                self.promote(
+                    self._rng.choice(world.hosts), max(self.databases, key=lambda each: len(each.log))
+                )
+            world.run_until(world.now + _TICK_NS)
+
+    def _why_operator(self) -> str:
+        """Return the documented reason why no database may be promoted without `raftctl promote`, or ""."""
+        tenure = self._world.ledger.tenure
+        if tenure is None:
+            return "several have data" if sum(bool(each.log) for each in self.databases) > 1 else ""
+        return "the last primary has lost its data" if tenure.database in self._world.ledger.erased else ""
+
+    @property
+    def has_converged(self) -> bool:
+        """Whether one database serves, and the others stream from it and could take over."""
+        serving = self.serving
+        process = serving[0].host.process if len(serving) == 1 else None
+        return bool(process and process.reports_leader) and all(
+            each is serving[0]
+            or (
+                each.source is serving[0]
+                and each.is_streaming
+                and len(each.log) >= len(serving[0].log) - 2
+                and each.host.process
+                and each.host.process.is_healthy
+            )
+            for each in self.databases
+        )
+
+    def _describe(self) -> str:
+        lines = []
+        for database in self.databases:
+            process = database.host.process
+            state = process.machine.promotions.objection or "fit" if process else "down"
+            source = database.source.host.name if database.source else "none"
+            lines.append(f"{database.host.name}: {len(database.log)} entries, source {source}, {state}")
+        return "; ".join(lines)
