@@ -7,7 +7,7 @@ import pickle
 
 from raftctl.config.loader import load_for_running
 from raftctl.config.pending import PROCEDURES, AddedItems, PendingChanges
-from raftctl.config.schema import KEYS, Applies, Config, NodeConfig, OnWitness, Sharing
+from raftctl.config.schema import FIELDS, KEYS, Applies, Config, NodeConfig, OnWitness, Sharing
 from raftctl.config.vips import VirtualAddress
 from raftctl.util.addresses import Address
 from raftctl.version import __version__
@@ -20,7 +20,7 @@ def _fields(applies: Applies) -> dict[str, str]:
     # What matters about "secretFile" is its content, not its path.
     return {
         "secrets" if key.field == "secret_file" else key.field: key.name
-        for key in KEYS
+        for key in FIELDS
         if key.field and key.applies is applies
     }
 

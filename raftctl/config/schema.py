@@ -22,7 +22,7 @@ from raftctl.config.formats import DURATION, ENDPOINT, FLAG, LIST, NUMBER, SIZE,
 from raftctl.config.locate import COMMAND_HOST, SERVICE_NAME
 from raftctl.config.spelling import fold, why_unknown
 from raftctl.config.vips import VirtualAddress
-from raftctl.failover.event_names import EVENTS, FOLLOWER_HOOK, LEGACY_NAMES, PACKET_EVENTS
+from raftctl.failover.event_names import EVENTS, FENCE_TEST, FOLLOWER_HOOK, LEGACY_NAMES, PACKET_EVENTS
 from raftctl.failover.model import Script
 from raftctl.util import addresses, quantities
 from raftctl.util.addresses import Address, canonical, is_wildcard, packed
@@ -133,6 +133,7 @@ class NodeConfig(NamedTuple):
     """The IP addresses that this node holds while it leads."""
     fence: Script | None = None
     fence_is_required: bool = False
+    fence_test: Script | None = None
     exclusive_disks: tuple[str, ...] = ()
     """The mount units whose disk cannot be mounted on two hosts, according to the operator."""
     preempt_delay_ns: int = PREEMPT_DELAY_NS
@@ -151,7 +152,7 @@ class NodeConfig(NamedTuple):
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
         """All scripts with their names, in the order of `KEYS`. The trust check sees only these."""
-        return tuple(pair for key in KEYS for pair in key.list_scripts(self))
+        return tuple(pair for key in FIELDS for pair in key.list_scripts(self))
 
     @property
     def fence_timeout_ns(self) -> int:
@@ -477,7 +478,11 @@ _REPLICATION_KEYS = {
     # The primary's position is sampled once a second.
     "maxLag": (duration_between(3 * quantities.SECOND, quantities.HOUR), MAX_LAG_NS),
 }
-_FENCE_KEYS = {"timeout": _HOOK_KEYS["timeout"], "required": (flag, False)}
+_FENCE_KEYS = {
+    "timeout": _HOOK_KEYS["timeout"],
+    "required": (flag, False),
+    "test": (lambda value: _argv(value, "/etc/raftctl/power-status.sh"), ()),
+}
 
 
 def parse_events(value: Any) -> tuple[tuple[tuple[str, Script], ...], bool, bool]:
@@ -533,15 +538,15 @@ def _read_scripts(
     return found
 
 
-def parse_fence(value: Any) -> tuple[Script | None, bool]:
-    """Return the fence hook, and whether it is required; the path of its script is still as written.
+def parse_fence(value: Any) -> tuple[Script | None, bool, Script | None]:
+    """Return the fence hook, whether it is required, and its test. The paths are still as written.
 
     A manual fence is a required one without a script, so that only `fence confirm` is left.
     """
     if value == MANUAL_FENCE:
-        return None, True
-    argv, timeout_ns, is_required = _read_script(value, "/etc/raftctl/off.sh", _FENCE_KEYS)
-    return Script(argv, timeout_ns, 0), is_required
+        return None, True, None
+    argv, timeout_ns, is_required, test = _read_script(value, "/etc/raftctl/off.sh", _FENCE_KEYS)
+    return Script(argv, timeout_ns, 0), is_required, Script(test, timeout_ns) if test else None
 
 
 def parse_alert(value: Any) -> Script:
@@ -557,8 +562,9 @@ def parse_replication(value: Any) -> Replication:
 
 def event_named(name: str, others: Sequence[str] = ()) -> str:
     """Return the event, or the item of `others`, that `name` spells; raise `UsageError` if there is none."""
-    if fold(name) in others:
-        return fold(name)
+    for other in others:
+        if fold(name) == fold(other):
+            return other
     if fold(name) in PACKET_EVENTS:
         raise UsageError(
             f'"{name}" is not supported, because it would run a script for every packet; '
@@ -676,6 +682,10 @@ def _one_script(name: str, script: Script | None, visit: ScriptVisitor) -> objec
     return script and visit(name, script)
 
 
+def _fence_test(_: str, script: Script | None, visit: ScriptVisitor) -> object:
+    return _one_script(FENCE_TEST, script, visit)
+
+
 def _script_list(name: str, scripts: Sequence[Check], visit: ScriptVisitor) -> object:
     return tuple(visit(name, script) for script in scripts)
 
@@ -787,6 +797,8 @@ KEYS = (
 )
 
 BY_FOLDED_NAME: dict[str, Key] = {fold(key.name): key for key in KEYS}
+# A row for each field: "fence" fills a second one.
+FIELDS = (*KEYS, BY_FOLDED_NAME["fence"]._replace(field="fence_test", map_scripts=_fence_test))
 
 
 def is_ambiguous(key: str, written: Any) -> bool:

@@ -23,6 +23,7 @@ HEALTHY = "healthy"
 CHECK = "check"
 MONITOR = "monitor"
 ALERT = "alert"
+FENCE_TEST = "fence-test"
 
 # In display order.
 EVENTS = (

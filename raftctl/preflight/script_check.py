@@ -15,7 +15,7 @@ from raftctl.config.interpreter import NoInterpreter, read_interpreter, script_a
 from raftctl.config.permissions import require_trusted_script, trace_path
 from raftctl.config.schema import NodeConfig
 from raftctl.failover import monitors
-from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, MONITOR
+from raftctl.failover.event_names import FENCE_TEST, FOLLOWER_HOOK, LEADER_HOOK, MONITOR
 from raftctl.failover.model import DATABASE, Report, Script, State
 from raftctl.ipc import UnusableScripts
 from raftctl.net.permissions import user_name
@@ -83,6 +83,7 @@ def find_unusable(node: NodeConfig) -> dict[CheckedScript, bool]:
         *node.events,
         *((MONITOR, Script(each.argv, each.timeout_ns)) for each in node.monitors),
         *([("fence", node.fence)] if node.fence else []),
+        *([(FENCE_TEST, node.fence_test)] if node.fence_test else []),
         *([("alert", node.alert)] if node.alert else []),
         *([(DATABASE, node.replication.agent)] if node.replication else []),
     )

@@ -55,6 +55,7 @@ from raftctl.server.admin import AcceptedJoin, ClusterJoiner
 from raftctl.server.alert_observer import AlertObserver
 from raftctl.server.api import CommandHandlers
 from raftctl.server.doctor import DOCTOR, DoctorReporter
+from raftctl.server.fence_test import request_fence_test
 from raftctl.server.inbox import DiskSpaceChanged, Inbox, NodeCall, PeerDialed, Wake
 from raftctl.server.listeners import ClientListeners
 from raftctl.server.loop import NodePorts, TickLoop
@@ -699,6 +700,8 @@ class RunningNode:
             self._on_fence_result(message)
         elif isinstance(message, ipc.VipsUnanswered):
             self._on_vips_unanswered(message)
+        elif isinstance(message, ipc.FenceTestDue):
+            request_fence_test(self._inbox, self._notify)
         elif isinstance(message, ipc.AlertPoll):
             self._alert_observer.poll()
         elif isinstance(message, ipc.NodeExited):

@@ -30,6 +30,7 @@ from raftctl.resources.context import NodeContext
 from raftctl.resources.disk import DiskCheck, WriteCheck
 from raftctl.resources.event_hooks import EventHooks
 from raftctl.resources.fence import Fence
+from raftctl.resources.fence_test import FenceTester
 from raftctl.resources.lead import CommandDriver
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.manager import LINUX, Platform, ResourceManager, load_journal
@@ -67,6 +68,7 @@ class Host:
         self.lease = LeaseWatch(context.loop, self._lease_changed, now)
         self.event_hooks = EventHooks(context)
         self.fence = Fence(context, self.lease)
+        self.fence_tester = FenceTester(context, self.lease)
         self._probe = TakeoverProbe(
             context, platform.probe_vips, lambda vips: self.resources.drivers[Kind.VIP].on_unanswered(vips)
         )
@@ -160,6 +162,7 @@ class Host:
         self._context.config = node
         for part in (self.fence, self.resources, self.check, self._monitors, self.alert, self._scripts):
             part.reload()
+        self.fence_tester.reload()
         self._watch_interfaces(may_block=False)
         deferred = [each.name for each in self.resources.report.changes if each.state is ChangeState.DEFERRED]
         if not deferred:
@@ -183,12 +186,14 @@ class Host:
         for part in (self.resources, self.event_hooks.runner, self.fence.runner, self.check, self._monitors):
             part.reap()
         self.alert.runner.reap()
+        self.fence_tester.runner.reap()
         self._keeper.reap()
 
     def close(self) -> None:
         """Kill all child processes, because the supervisor is exiting."""
         for part in (
             self.fence,
+            self.fence_tester,
             self.resources,
             self.event_hooks,
             self.alert,

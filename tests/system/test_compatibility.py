@@ -141,7 +141,7 @@ def test_every_type_of_message_is_recorded(release):
     assert raft_types == set(typing.get_args(Message))
     decode = samples["forward/read"].decode
     forwarded = {decode(frame.body).kind for frame in frames.values() if frame.kind == hello.FORWARD}
-    assert forwarded == set(RequestKind) - {RequestKind.RERUN}
+    assert forwarded == set(RequestKind) - {RequestKind.RERUN, RequestKind.PROMOTE}
 
 
 def test_every_recorded_code_is_still_known(release):

@@ -9,7 +9,7 @@ import pytest
 
 from raftctl.config import reloading, schema
 from raftctl.config.loader import load
-from raftctl.config.schema import KEYS, NodeConfig, OnWitness
+from raftctl.config.schema import FIELDS, KEYS, NodeConfig, OnWitness
 from raftctl.config.spelling import fold
 
 # A value for each key that has scripts, or that a witness does not keep.
@@ -55,7 +55,7 @@ def test_samples_cover_the_keys_that_need_one():
 def test_every_field_of_a_script_type_belongs_to_a_key_that_lists_its_scripts():
     hints = NodeConfig.__annotations__
     holders = {field for field, hint in hints.items() if re.search(r"\b(Script|Check)\b", str(hint))}
-    assert holders and holders <= {key.field for key in KEYS if key.map_scripts}
+    assert holders and holders <= {key.field for key in FIELDS if key.map_scripts}
 
 
 def test_every_script_is_listed_and_has_an_absolute_path(node_with, tmp_path):

@@ -283,6 +283,7 @@ RELOADED = {
     "checks": (Check(ARGV, 1, 2, 3),),
     "monitors": (Check(ARGV, 4, 5, 6),),
     "fence": Script(ARGV, 7),
+    "fence_test": Script(ARGV, 7),
     "alert": Script(ARGV, 8),
     "secrets": (KEY_B, KEY_A),
 }
