@@ -252,7 +252,8 @@ class Promotions(NodeRequestHandler):
         if not self.has_database:
             # It would serve a read-only database.
             is_odd = self._primary.host and self.exchange.heard and not self._context.is_holding
-            return _NO_KEY if is_odd else ""
+            is_witness = self._core.why_ineligible(self._own) is IneligibleReason.WITNESS
+            return _NO_KEY if is_odd and not is_witness else ""
         if self._unfit and self.exchange.reported_at is None:
             return "the database has not been checked yet"
         return f"the database {self._unfit.describe()}" if self._unfit else ""

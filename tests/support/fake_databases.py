@@ -98,7 +98,7 @@ class Server:
             self.writes = list(source.writes)
         if view and (view.round != self._round or view.is_urgent or self.site.now_ms >= self._poll_at_ms):
             self._round = view.round
-            self._poll()
+            self.poll()
         self._report(status.pause.index)
 
     def _promote(self, record: int) -> None:
@@ -114,7 +114,7 @@ class Server:
         self.role = DatabaseRole.PRIMARY
         self._source = None
         self._is_final = self.is_marked = False
-        self._poll()
+        self.poll()
 
     def _demote(self) -> None:
         self.before_demote()
@@ -123,7 +123,7 @@ class Server:
         self._stopped = self._running
         self._running = 0
         self._is_final = True
-        self._poll()
+        self.poll()
 
     def _follow(self, primary: PrimaryRecord, source: Server) -> None:
         if self.follows != primary.promotion and must_save(primary, self.position, self.follows):
@@ -134,7 +134,7 @@ class Server:
         self._source = source
         self._is_final = self.is_marked = False
 
-    def _poll(self) -> None:
+    def poll(self) -> None:
         self._poll_at_ms = self.site.now_ms + 1000
         if self.is_polled and self.site.world.max_lag_ns.get(self.node.address):
             report = DatabaseReport(

@@ -34,6 +34,10 @@ def test_a_server_without_the_key_does_not_lead_until_it_has_left_all_servers():
     assert [node.published.replication for node in site.nodes] == [None] * 3
 
 
+def test_a_witness_does_not_miss_the_key():
+    assert not [line for line in running().nodes[2].decisions if "replication" in line]
+
+
 def test_p10_the_record_is_void_once_a_host_has_taken_over_without_a_claim():
     site = running()
     h1, h2 = site.servers

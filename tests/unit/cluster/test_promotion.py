@@ -78,6 +78,24 @@ def test_p10_a_failover_compares_fresh_positions(lagging):
     assert site.primaries == [newest]
 
 
+def test_p10_a_leader_waits_for_the_answer_of_a_slower_server():
+    site = running(2)
+    site.is_busy = False
+    site.run(2000)
+    site.servers[0].power_off()
+    site.run(2000)
+    (other,) = (each for each in site.servers[1:] if each.node is not site.leader)
+    other.is_polled = False
+    other.writes.append(-1)
+    site.until(lambda: site.leader.replica.promotions.exchange.question)
+    site.run(500)
+    assert site.primaries == []
+    other.is_polled = True
+    other.poll()
+    site.until(lambda: site.primaries)
+    assert site.primaries == [other]
+
+
 def test_p10_a_replica_that_has_just_lost_its_data_is_not_promoted():
     site = running()
     h1, h2 = site.servers
