@@ -1,6 +1,7 @@
 """The steps of `replication` that are only for PostgreSQL."""
 
 import shlex
+import time
 
 from hosts import HOSTS, expect
 from replicated import PASSWORD, installs
@@ -70,6 +71,23 @@ def debian_tools(site):
         site.run(WITNESS, "raftctl resume")
         recover(site)
     site.run(site.primary, f"dpkg-reconfigure -f noninteractive postgresql-{VERSION}")
+    recover(site)
+
+
+def slow_reader(site):
+    """A query on the replica that holds up the replay does not hold up a switchover for long."""
+    primary, replica = roles(site)
+    site.run(primary, sql("create table report ()"))
+    site.wait("the table", lambda: site.succeeds(replica, sql("table report")))
+    site.run(replica, f"{sql('begin', 'table report', 'select pg_sleep(100)')} > /dev/null 2>&1 &")
+    locks = sql("select count(*) from pg_locks where relation = 'report'::regclass")
+    site.wait("the query", lambda: site.ask(replica, locks) == "1")
+    site.run(primary, sql("drop table report"))
+    start = time.monotonic()
+    site.run(WITNESS, f"raftctl transfer {replica}")
+    site.served_by(replica)
+    # PostgreSQL itself would cancel the query after 30 s.
+    expect(site.clients.longest_gap_s(start) < 15, "the promotion has waited for the query")
     recover(site)
 
 
@@ -217,4 +235,4 @@ def setup_secrets(site):
         expect(not readable, f"anyone can read the password in {readable}")
 
 
-STEPS = (debian_tools, wal_gone, interrupted, synchronous, twins, setup_refusals, setup_secrets)
+STEPS = (debian_tools, slow_reader, wal_gone, interrupted, synchronous, twins, setup_refusals, setup_secrets)
