@@ -24,7 +24,7 @@ class Postgres(Database):
     program = "pg_ctlcluster"
     unit = f"postgresql@{VERSION}-main.service"
     port = 5432
-    copies = f"{DATA}.saved-*"
+    copies = "/var/lib/postgresql/*/main.saved-*"
 
     start = _START + " && " + sql(f"alter role postgres password '{PASSWORD}'")
     seed = sql(_CREATE, "insert into writes values (0)")
