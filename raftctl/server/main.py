@@ -241,7 +241,13 @@ class RunningNode:
         self._accepted_join: AcceptedJoin | None = None
         opened = self._directory = open_directory(config.data_dir, new_instance=random_id)
         self._notify(
-            ipc.DirectoryOpened(opened.identity.instance, opened.journal, opened.same_lock, opened.same_boot)
+            ipc.DirectoryOpened(
+                opened.identity.instance,
+                opened.journal,
+                opened.same_lock,
+                opened.same_boot,
+                opened.is_renumbered,
+            )
         )
         self._directory = switch_instance(self._directory, random_id)
         self._peers: PeerServer | None = None  # None until the peer port is bound

@@ -141,6 +141,11 @@ class Directory:
         return _has_same_lock(self._before, self.identity)
 
     @property
+    def is_renumbered(self) -> bool:
+        """True if only the lock's device number has changed, and in a reboot, which can renumber disks."""
+        return self._before.lock_inode == self.identity.lock_inode and not (self.same_lock or self.same_boot)
+
+    @property
     def same_boot(self) -> bool:
         """True if the previous process started during the current boot."""
         return self._before.boot_id == self.identity.boot_id

@@ -121,7 +121,7 @@ class Host:
             journal = Journal(resources=controller_settings(self._context.config).resources)
         was_reset = bool(journal and journal.watchdog and self._platform.has_watchdog_fired(journal.watchdog))
         self.resources.post(Recover(opened.instance, journal, same_boot, was_reset=was_reset))
-        self.resources.database.watch(is_copy=not same_lock)
+        self.resources.database.watch(is_copy=not (same_lock or opened.is_renumbered))
         self._keeper.follow(self.resources.report)
         self._watchdog.poll()
 

@@ -39,12 +39,12 @@ def start(tmp_path, monkeypatch):
     monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run" / "raftctl"))
     agent = Replication(Script(("/agent", "-q"), 30 * SECOND))
 
-    def start(data=None, *, same_lock=True, replication=agent):
+    def start(data=None, *, same_lock=True, is_renumbered=False, replication=agent):
         if data:
             database_file.write(str(tmp_path), data)
         context = NodeContext(FakeLoop(), LOG, node([], 0, str(tmp_path))._replace(replication=replication))
         host = cleanup.enter_context(contextlib.closing(Host(context, print, print)))
-        host.recover(ipc.DirectoryOpened("n1", None, same_lock, same_boot=True))
+        host.recover(ipc.DirectoryOpened("n1", None, same_lock, same_boot=False, is_renumbered=is_renumbered))
         host.node_ready("n1")
         host.resources.database.on_view(SERVING)
         context.loop.run(0)
@@ -73,6 +73,11 @@ def test_a_host_without_the_key_runs_nothing_and_reports_nothing(start, tmp_path
 @pytest.mark.parametrize(("same_lock", "verb"), [(True, ("follow", "fd00::2")), (False, ("save",))])
 def test_p10_the_file_in_a_copied_directory_does_not_vouch_for_the_data(start, same_lock, verb):
     assert answer(start(LocalData("p2"), same_lock=same_lock), "replica unknown") == [verb]
+
+
+def test_a_disk_that_a_reboot_has_renumbered_causes_no_copy(start):
+    context = start(LocalData("p2"), same_lock=False, is_renumbered=True)
+    assert answer(context, "replica unknown") == [("follow", "fd00::2")]
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"follows": 2}', "[" * 100_000])

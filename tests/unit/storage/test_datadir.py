@@ -140,6 +140,26 @@ def test_the_lock_is_not_inherited_by_hooks(tmp_path):
     first.close()
 
 
+@pytest.mark.parametrize(
+    ("boot_id", "other_inode", "expected"), [("earlier", 0, True), ("earlier", 1, False), (None, 0, False)]
+)
+def test_another_device_number_is_told_from_a_copy_only_after_a_reboot(
+    tmp_path, boot_id, other_inode, expected
+):
+    first = opened(tmp_path / "data")
+    first.close()
+    own = first.identity
+    before = own._replace(
+        boot_id=boot_id or own.boot_id,
+        lock_device=own.lock_device + 1,
+        lock_inode=own.lock_inode + other_inode,
+    )
+    (tmp_path / "data" / "instance").write_bytes(encode_identity(before))
+    second = opened(tmp_path / "data")
+    second.close()
+    assert (second.same_lock, second.is_renumbered) == (False, expected)
+
+
 def test_p4_copied_directory_never_adopts_the_originals_journal(tmp_path):
     """The original may be the leader on this host, and its processes would be killed (pitfall 1.3)."""
     original = opened(tmp_path / "data")
