@@ -34,6 +34,7 @@ GUIDES = {
     "commands": Guide("all commands, their options and exit statuses", "raftctl.1"),
     "config": Guide("the configuration file and its keys", "raftctl.json.5"),
     "hooks": Guide("scripts, health checks and systemd services", "raftctl-hooks.7"),
+    "replication": Guide("failover for a database with replicas", "raftctl-replication.7"),
     "operations": Guide("installing, maintaining and repairing", _OPERATIONS, has_topics=True),
     "failover": Guide("when and how resources move to another host", _OPERATIONS, ("Failover",)),
     "maintenance": Guide("rebooting a host, pausing failover, upgrading", _OPERATIONS, ("Maintenance",)),

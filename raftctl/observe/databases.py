@@ -94,7 +94,7 @@ def describe_loss(
     name: str, database: DatabaseRow, members: Sequence[MemberRow], summary: ReplicationSummary
 ) -> str:
     """Say which writes the database of the member `name` lacks, and what would become of them."""
-    saved = "any server with other data saves it before it follows, and raftctl status then names the copy"
+    saved = "a server that has other data saves it on its own disk, and raftctl status then names the copy"
     if not summary.has_had_primary:
         state = "is empty" if database.history == EMPTY else "has data"
         return f"the database on {name} {state}, and will be the first primary; {saved}"
@@ -108,7 +108,7 @@ def describe_loss(
         loss = f"{_explain(database)}; it may lack any number of the writes on {last}"
     else:
         loss = f"is not known to lack any writes, but may lack the very last ones on {last}"
-    return f"the database on {name} {loss}; {saved}; what only a lost disk has is gone for good"
+    return f"the database on {name} {loss}; {saved}"
 
 
 def is_unfit(row: MemberRow) -> bool:
@@ -123,17 +123,16 @@ def is_blocked(members: Sequence[MemberRow]) -> bool:
 
 
 def find_problems(
-    members: Sequence[MemberRow], summary: ReplicationSummary, *, can_choose: bool
+    members: Sequence[MemberRow], summary: ReplicationSummary, *, is_stuck: bool
 ) -> Iterator[Problem]:
-    """Yield the databases' problems. `can_choose`: there is a leader, and no pause."""
+    """Yield each database's problems. `is_stuck`: `explain_no_primary` already says why they are unfit."""
     databases = [(row.name, row.database) for row in members if row.database]
-    is_stuck = can_choose and is_blocked(members)
-    if is_stuck:
-        yield _no_primary(members, summary)
+    # A failed `position` makes the database unfit, and `follow` is retried only while there is a primary.
+    covered = ("position:", "follow:") if is_stuck else ("position:",)
     is_alone = summary.serving and not any(database.can_take_over for _, database in databases)
     for name, database in databases:
         effect = "; no other host could take over" if is_alone and database.unfit else ""
-        if database.error and not database.error.startswith("position:"):
+        if database.error and not database.error.startswith(covered):
             yield Problem(ProblemCode.DATABASE_FAILED, name, detail=database.error + effect)
         elif (database.activity_ms or 0) >= _COPY_MS:
             yield Problem(ProblemCode.DATABASE_COPYING, name, detail=_describe_activity(database) + effect)
@@ -152,7 +151,7 @@ def _find_step(name: str, database: DatabaseRow, summary: ReplicationSummary) ->
     return f"if it does not catch up, check the database's log on {name}, and its connection to the primary"
 
 
-def _no_primary(members: Sequence[MemberRow], summary: ReplicationSummary) -> Problem:
+def explain_no_primary(members: Sequence[MemberRow], summary: ReplicationSummary) -> Problem:
     """Explain why no database is promoted. The hint begins with the step that loses nothing."""
     servers = [row for row in members if row.is_voter and row.ineligible is not IneligibleReason.WITNESS]
     up = [row.name for row in servers if row.database and row.database.role is not DatabaseRole.DOWN]
@@ -160,17 +159,19 @@ def _no_primary(members: Sequence[MemberRow], summary: ReplicationSummary) -> Pr
     last = [row.name for row in servers if row.address == summary.primary and row.name in missing]
     name = shlex.quote(up[0]) if len(up) == 1 else "NAME"
     if summary.has_had_primary:
-        choice = f"to see what would be lost, and then decide, run: raftctl promote {name}"
+        choice = f"see what would be lost, and decide, with: raftctl promote {name}"
     else:
         choice = f"choose the server whose data to keep: raftctl promote {name}"
     if missing:
         choice = f"bring back the database and raftctl on {join_names(last or missing)}" + (
-            f"; if that is impossible, {choice}" if up else ""
+            f"; failing that, {choice}" if up else ""
         )
+    states = (
+        f"the one on {row.name} {_explain(row.database)}" if row.database else f"{row.name} is not reporting"
+        for row in servers
+    )
     return Problem(
         ProblemCode.NO_FIT_DATABASE if summary.has_had_primary else ProblemCode.NO_FIRST_PRIMARY,
-        detail="; ".join(
-            f"{row.name}'s {_explain(row.database) if row.database else 'is not reported'}" for row in servers
-        ),
+        detail="; ".join(states),
         command=choice,
     )

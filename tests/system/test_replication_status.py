@@ -86,6 +86,7 @@ def test_two_servers_with_data_wait_for_the_operator_to_choose(tmp_path):
         wait_for(
             lambda: "promote NAME" in find_problem(witness, "no_first_primary")["hint"], "all have reported"
         )
+        assert witness.request("status")["resourcesDown"] == ["primary database"]
         status, text = run(witness, "promote", "h2", "--yes")
         assert status == 0 and "first primary" in text
         assert find_problem(witness, "database_saved")["host"] == "h1"

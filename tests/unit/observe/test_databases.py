@@ -96,7 +96,9 @@ def test_a_problem_says_whether_another_host_could_take_over():
 
 @pytest.mark.parametrize("former", [None, DOWN])
 def test_the_way_out_of_an_outage_begins_with_the_last_primary(former):
-    (problem,) = problems(former, STALE).values()
+    replica = STALE._replace(error="follow: status 1")
+    assert status_of(server("h1", former), server("h2", replica)).problems[0].critical
+    (problem,) = problems(former, replica).values()
     assert problem.critical and problem.code is ProblemCode.NO_FIT_DATABASE
     first, _, second = problem.hint.partition(";")
     assert first.endswith("on h1") and second.endswith("raftctl promote h2")
@@ -134,6 +136,14 @@ def test_a_key_that_has_reached_only_the_standby_is_not_critical():
 def test_alerts_wait_for_a_replica_that_is_starting_or_copying(replica, state_ms, delay_ns):
     status = status_of(server("h1", PRIMARY), server("h2", replica, state_ms=state_ms))
     assert [each.delay_ns for each in to_observation(status, "noon").problems] == [delay_ns]
+
+
+def test_a_failed_follow_does_not_clear_the_alert_for_a_stale_replica():
+    replicas = STALE, STALE._replace(error="follow: status 1")
+    before, after = (
+        to_observation(status_of(server("h1", PRIMARY), server("h2", each)), "") for each in replicas
+    )
+    assert before.problems[0].subject == after.problems[0].subject
 
 
 @pytest.mark.parametrize("with_output", [False, True])
