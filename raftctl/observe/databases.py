@@ -32,12 +32,14 @@ def to_row(server: ServerDatabase, unix_time: float, *, with_output: bool) -> Da
     position = report.position
     is_active = report.activity is not DatabaseActivity.NONE
     is_up = position.role is not DatabaseRole.DOWN
+    # Its distance from the last sample says nothing if the primary has gone on unseen.
+    has_lag = is_up and server.unfit is not UnfitReason.UNWATCHED
     return DatabaseRow(
         role=position.role,
         history=position.history,
         offset=position.offset if position.is_known else None,
-        lag_ms=server.lag_ms if is_up else None,
-        lag_offset=server.lag_offset,
+        lag_ms=server.lag_ms if has_lag else None,
+        lag_offset=server.lag_offset if has_lag else None,
         unfit=server.unfit if is_up else UnfitReason.DOWN,
         can_take_over=server.can_take_over,
         activity=report.activity,
@@ -101,11 +103,11 @@ def describe_loss(
     last = next((row.name for row in members if row.address == summary.primary), "a former member")
     if database.history == EMPTY:
         loss = "is empty, so it lacks all writes"
-    elif database.lag_offset and database.unfit is not UnfitReason.UNWATCHED:
+    elif database.lag_offset:
         span = f"about the last {_render_lag(database.lag_ms)} of the" if database.lag_ms else "some"
         loss = f"lacks {span} writes on {last} (its offset is at least {database.lag_offset} behind)"
     elif database.unfit:
-        loss = f"{_explain(database)}; it may lack any number of the writes on {last}"
+        loss = f"{_explain(database)}; any number of the writes on {last} may be missing"
     else:
         loss = f"is not known to lack any writes, but may lack the very last ones on {last}"
     return f"the database on {name} {loss}; {saved}"

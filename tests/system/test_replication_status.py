@@ -57,7 +57,7 @@ def test_a_stale_replica_is_reported_and_promoted_only_after_its_loss_is_confirm
     hint = find_problem(witness, "no_fit_database")["hint"]
     assert hint.endswith("raftctl promote h2") and "h1" in hint
     status, text = run(witness, "promote", "h2")
-    assert status == 2 and "s of the writes on h1 (its offset is at least 1 behind)" in text
+    assert status == 2 and "s of the writes on h1 (its offset is at least 1 behind)" in text, text
     assert two["role"] == "replica"
     for _ in range(2):
         result = witness.raftctl("promote", "h2", "--yes", "--json")

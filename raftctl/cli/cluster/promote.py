@@ -10,7 +10,7 @@ from raftctl.cli import output
 from raftctl.failover.model import State
 from raftctl.failover.replication import DatabaseRole
 from raftctl.observe import databases, summary
-from raftctl.observe.report import StatusReply, find_member
+from raftctl.observe.report import MemberRow, StatusReply, find_member
 from raftctl.util.exit_status import DONE
 
 
@@ -18,7 +18,7 @@ def run(options: argparse.Namespace) -> int:
     daemon = client.find_any(options)
     status = daemon.call(actions.STATUS, StatusRequest(), options.timeout)
     row = find_member(status.members, options.name)
-    is_chosen = row and row.database and row.report and summary.is_promoted(row)
+    is_chosen = row and row.database and _is_active(row)
     if row and is_chosen and row.resources.state in (State.RUNNING, State.UNMANAGED):
         reply = LeaderReply(row.address)
     elif is_chosen:  # this only waits until its resources have started
@@ -30,12 +30,16 @@ def run(options: argparse.Namespace) -> int:
     return DONE
 
 
+def _is_active(row: MemberRow) -> bool:
+    return row.report is not None and summary.is_promoted(row)
+
+
 def _confirm(status: StatusReply, options: argparse.Namespace) -> str:
     """Return the offer that the operator accepts, or "" to have the leader say why there is no choice."""
     row = find_member(status.members, options.name)
     if not (row and row.database and status.replication) or row.database.role is DatabaseRole.DOWN:
         return ""
-    if status.pause or status.replication.serving:
+    if status.pause or any(map(_is_active, status.members)):
         return ""
     for label, text in summary.database_notes(status.members):
         output.report(f"{label}: {text}")

@@ -41,6 +41,9 @@ STALE = DatabaseRow(DatabaseRole.REPLICA, "a", 2, 25_400, 7, UnfitReason.LAGGING
 DOWN = DatabaseRow(unfit=UnfitReason.DOWN, error="position: exit status 1")
 COPYING = STALE._replace(activity=DatabaseActivity.FOLLOWING, activity_ms=200_000)
 UNCHOSEN = DatabaseRow(DatabaseRole.REPLICA, unfit=UnfitReason.NO_PRIMARY)
+UNWATCHED = ServerDatabase(
+    "h2", DatabaseReport(DataPosition(DatabaseRole.REPLICA, "a", 2)), UnfitReason.UNWATCHED, 0, 7, False, ""
+)
 WITNESS = row("w", ineligible=IneligibleReason.WITNESS)
 
 
@@ -110,6 +113,7 @@ def test_promote_is_not_advised_if_it_would_be_refused_or_is_not_needed():
     for found in (
         drained.problems,
         problems(DOWN, DOWN).values(),
+        status_of(server("h1", None)._replace(is_leader=True), server("h2", STALE)).problems,
         problems(None, STALE, FIT).values(),
         problems(None, STALE, pause=Pause(is_on=True)).values(),
     ):
@@ -162,6 +166,10 @@ def test_only_a_trusted_client_sees_the_output_of_the_agent(with_output):
     assert found.error.startswith("save: exit status 1") and found.activity_ms == 10_000
 
 
+def test_a_replica_of_a_primary_that_went_on_unseen_has_no_known_lag():
+    assert databases.describe(databases.to_row(UNWATCHED, 0.0, with_output=False)) == "replica, lag unknown"
+
+
 def test_the_text_the_page_and_the_metrics_show_role_lag_and_copy():
     status = status_of(server("h1", PRIMARY), server("h2", COPYING._replace(last_line="<b>\x1b[2J")))
     line = "replica, 25 s behind, synchronizing for 3 min"
@@ -184,8 +192,7 @@ def test_the_text_the_page_and_the_metrics_show_role_lag_and_copy():
         (STALE, "about the last 25 s of the writes on h1 (its offset is at least 7 behind)"),
         (DatabaseRow(DatabaseRole.REPLICA, "empty", unfit=UnfitReason.EMPTY), "lacks all writes"),
         (DatabaseRow(DatabaseRole.REPLICA, unfit=UnfitReason.UNKNOWN), "any number"),
-        (FIT._replace(unfit=UnfitReason.UNWATCHED), "any number"),
-        (STALE._replace(unfit=UnfitReason.UNWATCHED), "any number"),
+        (databases.to_row(UNWATCHED, 0.0, with_output=False), "any number"),
         (FIT, "the very last"),
     ],
 )
