@@ -39,6 +39,9 @@ FALL = 3
 # Limits the report. The log names every copy.
 _COPY_LIMIT = 32
 _NEVER_NS = 1 << 63
+_RESTARTED = Cause(
+    Reason.RESOURCE_FAILED, DATABASE, "the database has stopped or changed since it was chosen"
+)
 
 
 class Verb(enum.Enum):
@@ -129,6 +132,7 @@ class VerbScheduler:
         self._writing: LocalData | None = None
         self._round = 0  # when the running verb began
         self._is_cleared = self._is_gated = self._is_interrupted = self._has_failed = False
+        self._has_exited = False  # since `position` last answered
         self._followed = ("", 0)  # the promotion and the PID at the last successful `follow`
         self._misses = self._failures = self._strays = 0
         self._poll_at_ns = self._retry_at_ns = self._repeat_at_ns = self._demote_at_ns = self._write_at_ns = 0
@@ -190,8 +194,12 @@ class VerbScheduler:
     def on_exit(self) -> None:
         """The process `pid` has exited."""
         self._poll_at_ns = 0
+        self._has_exited = True
+        is_proceeding = self.running and self.running.verb is Verb.PROMOTE and not self._is_gated
         if self.phase is DatabasePhase.PRIMARY:
             self._fail("has exited")
+        elif self.phase is DatabasePhase.PROMOTING and not is_proceeding:
+            self._complete(_RESTARTED)
 
     def start(self, call: Call) -> None:
         self._call = call
@@ -199,6 +207,9 @@ class VerbScheduler:
             self._complete(
                 Cause(Reason.RESOURCE_FAILED, DATABASE, "the cluster has not chosen this database")
             )
+            return
+        if self._has_exited or self._view.primary.claimed not in ("", self._report.position.history):
+            self._complete(_RESTARTED)  # it may have less data than the claim says
             return
         self.phase = DatabasePhase.PROMOTING
         self._promotion = self._view.primary.promotion
@@ -282,6 +293,7 @@ class VerbScheduler:
         self.has_news = True
         self._misses = self._misses + 1 if is_down else 0
         self.pid = self.pid if is_down else pid
+        self._has_exited = self._has_exited and is_down
         self._poll_at_ns = min(
             self._poll_at_ns, now.ns + (URGENT_POLL_NS if self._view.is_urgent else POLL_NS)
         )

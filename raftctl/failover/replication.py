@@ -78,8 +78,8 @@ class PrimaryRecord(NamedTuple):
     """The earlier histories, oldest first, each with the last offset that the current one contains."""
     inherited: tuple[str, ...] = ()
     """The earlier promotions of which this one has every write."""
-    was_empty: bool = False
-    """`host` had no data when it claimed the role."""
+    claimed: str = ""
+    """The history, UNKNOWN or EMPTY of the database when `host` claimed the role."""
     is_final: bool = False
     has_failed: bool = False
     """The final position follows a failure. A successor waits for it, but only while it makes progress."""
@@ -248,7 +248,7 @@ def is_heir(primary: PrimaryRecord, host: str, report: DatabaseReport) -> bool:
 
 def inherit(primary: PrimaryRecord, heir: str) -> PrimaryRecord:
     """Return the record in which `heir` is the last primary, with writes that no sample covers."""
-    return primary._replace(host=heir, term=0, was_empty=False, is_final=False, is_unwatched=True)
+    return primary._replace(host=heir, term=0, claimed="", is_final=False, is_unwatched=True)
 
 
 def _is_continuation(primary: PrimaryRecord, host: str, position: DataPosition) -> bool:
@@ -256,7 +256,7 @@ def _is_continuation(primary: PrimaryRecord, host: str, position: DataPosition) 
     if host != primary.host:
         return False
     if position.history == EMPTY:
-        return primary.was_empty and not primary.term
+        return primary.claimed == EMPTY and not primary.term
     return not position.is_known or not (primary.term or contains(primary, position))
 
 
@@ -307,7 +307,7 @@ def rank_data(primary: PrimaryRecord, host: str, position: DataPosition) -> tupl
 
 def claim(primary: PrimaryRecord, host: str, position: DataPosition, promotion: str) -> PrimaryRecord:
     """Return the record for a promotion of `host`. Whatever it lacks is no longer part of the history."""
-    fresh = PrimaryRecord(host, promotion, was_empty=position.history == EMPTY)
+    fresh = PrimaryRecord(host, promotion, claimed=position.history)
     has_restarted = host == primary.host and position.history == UNKNOWN
     if primary.is_final and (has_restarted or is_complete(primary, position)):
         last = primary.samples[-1] if has_restarted else DataSample(position.history, position.offset)

@@ -22,8 +22,7 @@ _SLOW_MS = (300, 1500, 7000)
 def choose_verb(database: Database, argv: Sequence[str], environment: Mapping[str, str]) -> Steps:
     """Return the steps of the verb in the agent's arguments."""
     promotion = environment["RAFTCTL_PROMOTION"]
-    if trap := database.world.replication.traps.pop(argv[1], None):
-        trap(database)
+    database.world.replication.spring(argv[1], database)
     if argv[1] == "follow":
         source = next(host for host in database.world.hosts if host.name == argv[2]).database
         return database.follow(source, promotion, may_discard=bool(environment["RAFTCTL_DISCARD"]))
@@ -43,8 +42,8 @@ class AgentProcess:
         self._steps: Steps | None = steps
         self._on_end = on_end
         rng = database.rng
-        # The contract does not let `demote` be slow to end the writes.
-        is_slow = database.world.now < database.slow_until and steps.__name__ != "demote"
+        # The contract does not let `demote` be slow to end the writes, and `promote` connects at once.
+        is_slow = database.world.now < database.slow_until and steps.__name__ not in ("promote", "demote")
         database.world.after(
             rng.between(0, (rng.choice(_SLOW_MS) if is_slow else 10) * MILLISECOND), self._step
         )

@@ -135,6 +135,19 @@ def _strike_at_verb(world: World, rng: Rng, primary: Database) -> None:
         rng.choice((_crash, _power_off, _reboot, _cut_off))(world, rng, primary)
 
 
+def _strike_at_claim(world: World, rng: Rng, primary: Database) -> None:
+    """Begin a switchover, and restart the successor's database while a slow disk delays its promotion."""
+
+    def strike(database: Database) -> None:
+        database.host.disk_hangs = True
+        world.after(_span(rng, 1000), setattr, database.host, "disk_hangs", False)
+        rng.choice((_crash, _erase))(world, rng, database)
+
+    world.replication.traps["claim"] = strike
+    if primary.host.process:
+        world.transfers.request(primary.host.process, "")
+
+
 def _stop_writing(world: World, rng: Rng) -> None:
     world.replication.is_quiet = True
     world.after(_span(rng, 3000, 12_000), setattr, world.replication, "is_quiet", False)
@@ -142,6 +155,7 @@ def _stop_writing(world: World, rng: Rng) -> None:
 
 _STRIKES: dict[str, Action] = {
     "crash": _crash,
+    "lost data": _erase,
     "power loss": lambda world, rng, database: database.host.lose_power(),
     "long power loss": _power_off,
     "power loss everywhere": lambda world, rng, database: [host.lose_power() for host in world.hosts],
@@ -171,5 +185,6 @@ INJECTORS: dict[str, Injector] = {
     "power_off_primary": _on(_power_off, primary_share=1.0),
     "reboot": _on(_reboot, primary_share=0.6),
     "strike_at_verb": _on(_strike_at_verb, primary_share=1.0),
+    "strike_at_claim": _on(_strike_at_claim, primary_share=1.0),
     "stop_writing": _stop_writing,
 }

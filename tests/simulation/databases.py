@@ -220,6 +220,12 @@ class Database:
 
     def promote(self, promotion: str, *, is_emergency: bool = False) -> Steps:
         yield from self._connect()
+        pid = self.pid
+        if self.world.now < self.slow_until:
+            yield self._work(300, 1500, 7000)
+            yield from self._connect()
+        if pid != self.pid:
+            raise VerbFailed("the connection was closed")
         self.ledger.check_promotion(self, is_emergency=is_emergency)
         self.become_primary(promotion)
         line = self._line()

@@ -94,7 +94,7 @@ def _is_settled(host: Host, serving: Host) -> bool:
     report = host.supervisor.report
     return (
         report.state is (State.RUNNING if host is serving and report.has_resources else State.STOPPED)
-        and (process.is_healthy or not host.eligibility.priority)
+        and process.is_healthy
         and process.instance in serving.process.machine.core.configuration.voters
         and not (process.published.pause.is_on or host.emergency.resources or report.changes)
     )

@@ -66,7 +66,7 @@ class Ledger:
         self._troubled_at: dict[Host, int] = collections.defaultdict(int)
         self._entitled_at: dict[Database, int] = {}  # when each was last allowed to be a primary
         self._strays: set[Database] = set()
-        self.erased: set[Database] = set()  # those that have lost their data since they were last promoted
+        self.erased: set[Database] = set()  # those whose data, or raftctl's, was lost since their promotion
 
     def count(self, what: str) -> None:
         self.counts[what] += 1
@@ -234,7 +234,7 @@ class Ledger:
         name = database.host.name
         if tenure is None:
             self.count("a first primary")
-            if lost:
+            if any(each in other.log for each in lost for other in world.replication.databases):
                 world.fail("P10: the first primary lacks data", name)
             return
         is_same = tenure.database is database

@@ -35,7 +35,7 @@ class Replication:
         self._engine = self._rng.choice(world.profile.engines or ("",))
         self.databases: list[Database] = []
         self._choices: list[Database] = []  # by token
-        self.traps: dict[str, Callable[[Database], None]] = {}  # by the verb whose next run springs it
+        self.traps: dict[str, Callable[[Database], None]] = {}  # by verb, or "claim"
         self._write_share = 0.0
         self.is_quiet = False  # the client does not write
 
@@ -72,6 +72,11 @@ class Replication:
         for database in self.serving:
             if not self.is_quiet and self._rng.chance(self._write_share):
                 world.ledger.write(database)
+
+    def spring(self, step: str, database: Database) -> None:
+        """Inject the fault that has been waiting for `step`, if any."""
+        if step in self.traps:
+            self._world.after(0, self.traps.pop(step), database)
 
     def on_exit(self, database: Database) -> None:
         if database.host.supervisor:

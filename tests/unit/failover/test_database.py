@@ -106,6 +106,24 @@ class Database:
         return events
 
 
+@pytest.mark.parametrize("line, exits", [("replica empty", False), ("replica old 100", True)])
+def test_p10_a_database_that_has_restarted_since_the_claim_is_not_promoted(line, exits):
+    view = CLAIMED._replace(primary=CLAIMED.primary._replace(claimed="old"))
+    database = Database(line, view=view, duty=Duty.HELD)
+    database.line = None
+    if exits:
+        database.do("on_exit")
+    assert "promote" not in database.do("start", START)
+    assert [event.error.reason for event in database.events()] == [Reason.RESOURCE_FAILED]
+
+
+def test_p10_an_exit_ends_a_promotion_that_waits_at_its_gate():
+    database = Database(view=CLAIMED, duty=Duty.HELD)
+    assert database.do("start", START) == ["promote"]
+    assert database.do("on_exit") == ["kill"]
+    assert [event.error.reason for event in database.events()] == [Reason.RESOURCE_FAILED]
+
+
 def promoting(**options):
     database = Database(view=CLAIMED, duty=Duty.HELD, **options)
     database.lease_ns = S
