@@ -42,6 +42,8 @@ _SWITCHOVER_RETRY_NS = 2_000_000_000
 _HANDOVER_NS = 15_000_000_000
 
 _PENALTIES = {eligibility: penalty for penalty, eligibility in enumerate(Eligibility)}
+# The outlook of a host on which the resources keep failing (P5.7).
+_KEEPS_FAILING = _PENALTIES[Eligibility.LAST_RESORT]
 
 
 class FenceConfirmations(NodeRequestHandler):
@@ -111,6 +113,7 @@ class LeaderRole:
         self._awaits_leadership = False
         # Whether this LEADER's resources have started, or it has none.
         self.has_started = False
+        self.is_last_host = False  # as in `ClusterView`
         self.wait: Wait | None = None
         self.index = 0
         self.has_resigned = False
@@ -255,18 +258,22 @@ class LeaderRole:
     def _switch_to_healthier_host(self, now: Instant) -> Instant | None:
         """Start a switchover if this leader is unhealthy and a better host exists. Return the next poll."""
         report = self._takeover.local_report
-        if (
-            self._core.role != LEADER
-            or self._pauses.is_on_or_proposed(self._pause)
-            or not (report and report.cause)
-            or report.eligibility not in (Eligibility.DEGRADED, Eligibility.UNHEALTHY)
-        ):
+        core = self._core
+        self.is_last_host = core.role == LEADER and not core.may_have_successor(now, _KEEPS_FAILING)
+        if core.role != LEADER or self._pauses.is_on_or_proposed(self._pause) or report is None:
+            return None
+        if report.down_cause:
+            cause = report.down_cause
+            successor = core.best_successor(now, _KEEPS_FAILING)
+        elif report.cause and report.eligibility in (Eligibility.DEGRADED, Eligibility.UNHEALTHY):
+            cause = report.cause
+            successor = core.better_successor(now)
+        else:
             return None
         is_due = self._switchover_at is None or now.reached(self._switchover_at)
-        successor = self._core.better_successor(now) if is_due and self._is_current else None
-        if successor and not self._switchovers.is_busy:
+        if successor and is_due and self._is_current and not self._switchovers.is_busy:
             self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
-            self._switchovers.request(0, successor, describe(report.cause), report.cause)
+            self._switchovers.request(0, successor, describe(cause), cause)
         return now.plus(_SUCCESSOR_POLL_NS)
 
     def _hand_over(self, now: Instant) -> Instant | None:
@@ -333,9 +340,9 @@ class LeaderRole:
 
     @property
     def failure(self) -> str:
-        """Why this host's resources failed, while that keeps it from leading; otherwise ""."""
-        report = self._takeover.local_report
-        cause = report.cause if report and report.eligibility is Eligibility.INELIGIBLE else None
+        """Why this host's resources failed, while it backs off; otherwise ""."""
+        report = self._takeover.local_report or Report()
+        cause = report.cause if report.eligibility is Eligibility.INELIGIBLE else report.down_cause
         return describe(cause) if cause else ""
 
     @property
@@ -541,14 +548,14 @@ class LeaderRole:
         return min(filter(None, (plan.due, self._switchovers.due(), self._resign_by)), default=None)
 
     def _runs_under(self, record: int) -> bool:
-        """Return True if this host's resources have started under `record`, or if it has none."""
+        """Return True if this host has no resources, or all that work have started under `record`."""
         report = self._takeover.local_report
         if report is None or not report.has_resources:
             return report is not None
         is_running = report.state is State.RUNNING or (
             report.state is State.UNMANAGED and not report.interrupted
         )
-        return is_running and 0 < record == report.record
+        return (is_running or bool(report.down)) and 0 < record == report.record
 
     def _name(self, instance: Instance) -> str:
         member = self._core.configuration.find(instance)

@@ -101,6 +101,7 @@ class NodeStatus(NamedTuple):
     follower_runs: FollowerRuns | None = None  # as in `ClusterView`
     is_host_stopping: bool = False  # as in `ClusterView`
     held_record: int = 0  # as in `ClusterView`
+    is_last_host: bool = False  # as in `ClusterView`
     asked: tuple[str, ...] = ()  # as in `ClusterView`
     peer_copies: tuple[PeerCopies, ...] = ()
     replication: ReplicationStatus | None = None  # None unless the cluster has a replicated database
@@ -151,6 +152,7 @@ class NodeStatus(NamedTuple):
             follower_runs=self.follower_runs,
             is_only_member=len(self.view.configuration.members) == 1,
             is_host_stopping=self.is_host_stopping,
+            is_last_host=self.is_last_host,
             asked=self.asked,
             peers=self.peer_copies,
         )

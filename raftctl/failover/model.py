@@ -339,7 +339,7 @@ class ClusterView(NamedTuple):
     `is_host_stopping`: the host is rebooting or powering off.
     `needs_proof`: the latest record asks that of a successor. `held_record`: this host's open record, if it
     is the Raft leader and knows that no other host has run resources since that was opened; otherwise 0.
-    `asked`: the latest `Copies.wanted`.
+    `asked`: the latest `Copies.wanted`. `is_last_host`: this leader has nowhere to move the resources (P5.7).
     """
 
     role: Role = Role.UNKNOWN
@@ -362,6 +362,7 @@ class ClusterView(NamedTuple):
     held_record: int = 0
     asked: tuple[str, ...] = ()
     peers: tuple[PeerCopies, ...] = ()
+    is_last_host: bool = False
 
 
 class Emergency(NamedTuple):
@@ -599,6 +600,8 @@ class Call(NamedTuple):
     kill_reason: KillReason = KillReason.DEADLINE
     record: int = 0
     """The takeover record of the resources, or 0."""
+    is_partial: bool = False
+    """Other resources keep running during this stop (P5.7, P6.12)."""
 
 
 class WriteJournal(NamedTuple):
@@ -751,7 +754,8 @@ class Report(NamedTuple):
     cause: Optional[Cause] = None
     """Why the host is not ELIGIBLE."""
     outlook: Eligibility = Eligibility.ELIGIBLE
-    """The eligibility by health problems alone, if the latest run of each check were its verdict."""
+    """The eligibility by health problems alone, if the latest run of each check were its verdict.
+    It is LAST_RESORT only on a standby whose resources have failed repeatedly (P5.7)."""
     problems: tuple[Cause, ...] = ()
     """All current health problems."""
     failures: tuple[Failure, ...] = ()
@@ -762,7 +766,10 @@ class Report(NamedTuple):
     vips: tuple[str, ...] = ()
     """The addresses that may be on this host, or else the configured ones."""
     waiting_for: tuple[str, ...] = ()
-    """The resources that are starting, restarting or stopping right now."""
+    """The resources that are starting, restarting or stopping right now, or are `down`."""
+    down: tuple[str, ...] = ()
+    """A failed unit and the resources after it, while the rest keeps running (P5.7)."""
+    down_cause: Optional[Cause] = None
     restarts: int = 0
     """Changes whenever systemd or an administrator has restarted a running resource."""
     changes: tuple[Change, ...] = ()

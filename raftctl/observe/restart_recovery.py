@@ -80,7 +80,8 @@ def find_sole_host(own: set[str], status: StatusReply) -> MemberRow | None:
     others = [row for row in status.members if row.address not in own and row.is_voter]
     if status.pause or any(map(can_take_over, others)):
         return None
-    active = (row for row in status.members if row.address in own and row.resources.state is State.RUNNING)
+    rows = (row for row in status.members if row.address in own)
+    active = (row for row in rows if row.resources.state is State.RUNNING or row.resources.down)
     return next((row for row in active if row.report and row.report.has_resources), None)
 
 

@@ -171,7 +171,7 @@ def running_resources(status: StatusReply) -> list[str]:
             if command.state is not LeadState.WAITING
         ]
         units = ", ".join(unit for unit in report.services if unit not in resources.waiting_for)
-        if units and resources.state is State.RUNNING:
+        if units and (resources.state is State.RUNNING or resources.down):
             lines.append(f"{units} running on {name}")
         elif units and resources.state is State.UNMANAGED and row.address == paused_at:
             lines.append(f"{units} unmanaged on {name}")

@@ -359,9 +359,13 @@ class Core:
         """True unless the last `EligibilityChanged` input said otherwise."""
         return self._state.ranking.own.healthy
 
-    def best_successor(self, now: Instant) -> Instance | None:
+    def best_successor(self, now: Instant, unless_outlook: int | None = None) -> Instance | None:
         """Return the voter to which this leader would transfer now, or None."""
-        return leadership_transfer.best_successor(self._state, now)
+        return leadership_transfer.best_successor(self._state, now, unless_outlook=unless_outlook)
+
+    def may_have_successor(self, now: Instant, unless_outlook: int) -> bool:
+        """See `leadership_transfer.may_have_successor`. Valid only on the leader."""
+        return leadership_transfer.may_have_successor(self._state, now, unless_outlook)
 
     def better_successor(self, now: Instant) -> Instance | None:
         """Return the best successor that is healthier than this leader by both penalty and outlook, or None.

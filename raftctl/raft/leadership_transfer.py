@@ -65,13 +65,15 @@ def best_successor(
     with_room: bool = False,
     above: int | None = None,
     below: int | None = None,
+    unless_outlook: int | None = None,
 ) -> Instance | None:
     """Return the best eligible voter that has caught up, by penalty, priority, log length and address.
 
     If `waits` is False, the leader will not wait for the successor. It must then have all committed entries,
     and log length outranks priority because votes depend on it. Voters with a full disk come last, or are
     excluded if `with_room` is set. If `above` is given, only voters with `preempt` and a higher priority
-    qualify. If `below` is given, only those with a lower penalty and outlook do.
+    qualify. If `below` is given, only those with a lower penalty and outlook do. Those whose outlook is
+    `unless_outlook` do not.
     """
     leading = state.leading
     if leading is None:
@@ -85,7 +87,9 @@ def best_successor(
             above is not None and not (report.preempt and report.priority > above)
         ):
             continue
-        if below is not None and max(report.penalty, report.outlook) >= below:
+        if report.outlook == unless_outlook or (
+            below is not None and max(report.penalty, report.outlook) >= below
+        ):
             continue
         if progress.match_index >= min_index and not why_no_successor(state, now, peer):
             merits = (-report.priority, -progress.match_index)
@@ -93,6 +97,17 @@ def best_successor(
             member = state.configuration.find(peer)
             ranked.append((is_full, report.penalty, order, member.address if member else "", peer))
     return min(ranked)[-1] if ranked else None
+
+
+def may_have_successor(state: RaftState, now: Instant, unless_outlook: int) -> bool:
+    """Return True if `best_successor` may find a voter once that has caught up, or has replied at all."""
+    is_new = not now.reached(state.last_contact.plus(state.timing.election_min))
+    for peer in state.progress:
+        is_awaited = is_new and peer in state.connections and not state.ranking.why_ineligible(peer)
+        is_able = is_awaited or why_no_successor(state, now, peer) is None
+        if is_able and state.ranking.of(peer).outlook != unless_outlook:
+            return True
+    return False
 
 
 def why_no_successor(state: RaftState, now: Instant, peer: Instance) -> Refusal | None:

@@ -286,7 +286,8 @@ class EligibilityReport(NamedTuple):
     - `incarnation`: set when sending, so that reports from an earlier process can be ignored.
     - `full`: its disk is full, so as leader it would reject all writes.
     - `penalty`: among healthy members a lower penalty wins, regardless of priority.
-    - `outlook`: the penalty that the latest run of its checks points to. Elections ignore it.
+    - `outlook`: the penalty that the latest run of its checks, or its repeated failures, point to. Elections
+      ignore it.
     """
 
     priority: int = 100

@@ -10,6 +10,7 @@ import collections
 import itertools
 from typing import TYPE_CHECKING
 
+from raftctl.failover.model import Eligibility
 from raftctl.util.quantities import MILLISECOND, SECOND
 from simulation.databases import Entry, Log
 
@@ -30,6 +31,10 @@ _KNOWN_NS = 4 * SECOND
 # A primary that raftctl has not promoted is noticed by the next poll.
 _STRAY_NS = 2 * SECOND
 _LONG_AGO_NS = -(1 << 60)
+
+
+def _is_backing_off(host: Host) -> bool:
+    return host.supervisor is not None and host.supervisor.report.eligibility is Eligibility.INELIGIBLE
 
 
 class _Tenure:
@@ -112,7 +117,7 @@ class Ledger:
         if len(serving) > 1:
             self._overlap("P10: two primaries accept writes from the VIP", *serving[:2])
         troubled = [host for host in world.hosts if self._is_troubled(host)]
-        self._troubled_at.update(dict.fromkeys(troubled, world.now))
+        self._troubled_at.update(dict.fromkeys((*troubled, *filter(_is_backing_off, world.hosts)), world.now))
         if troubled and tenure and not tenure.is_closed:
             tenure.is_switchover = False
         for database in serving if 2 * len(troubled) < len(world.hosts) else ():
@@ -182,7 +187,9 @@ class Ledger:
         if self._is_current(database) and database in self._world.replication.serving:
             self.write(database)
         process = database.host.process
-        self._end(database, is_switchover=bool(process and process.has_lease and self._answers(database)))
+        # A resource's failure makes it a failover (P10.2), unless the last host has kept the rest (P5.7).
+        is_orderly = process and process.has_lease and not _is_backing_off(database.host)
+        self._end(database, is_switchover=bool(is_orderly and self._answers(database)))
 
     def note_crash(self, database: Database) -> None:
         self._troubled_at[database.host] = self._world.now

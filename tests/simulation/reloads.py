@@ -8,6 +8,7 @@ from raftctl.cluster.requests import RequestKind
 from raftctl.config.schema import Check
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import ChangeAction, ChangeState, Report, State
+from simulation import last_host
 from simulation.applications import DISK, SERVICES, UNIT, UNITS
 from simulation.rng import Rng
 from simulation.units import UNLISTED, StopFault
@@ -31,6 +32,7 @@ class ConfigFile:
         self.names = ADDRESSES[:1] * world.profile.vips
         if UNIT in world.applications.kinds:
             self.names += (DISK, UNIT) if world.applications.starts_with_disk else (UNIT,)
+            self.names += SERVICES[1:] * world.profile.lists_all_services
         self.checks = world.profile.checks
         self.monitors = world.profile.monitors
         self.failed: set[str] = set()  # the additions that have failed since the resources started
@@ -77,7 +79,11 @@ class ConfigFile:
         self._excuse_units()
         if report.state is not State.RUNNING:
             self._known_copies.clear()
-        if report.state is State.RUNNING and not report.changes:
+        last_host.check_report(self._host, before, report)
+        if report.down:
+            running = (name for name in (*report.vips, *report.units) if name not in report.down)
+            self._untouched = [name for name in running if name in self.names]
+        elif report.state is State.RUNNING and not report.changes:
             self._untouched = [name for name in (*report.vips, *report.units) if name in self.names]
         elif report.state not in (*_ACTIVE, State.UNMANAGED):
             self._untouched = []

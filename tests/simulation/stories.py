@@ -49,6 +49,7 @@ _OPTIONS: dict[str, dict] = {
     **{name: {"vips": True, "engines": (name,)} for name in ENGINES},
     "fast-timeouts": {"timing": FAST_TIMING},
     "disk": {"disks": 1.0},
+    "three-units": {"lists_all_services": True},
     "fence": {"fences": True},
     "required-fence": {"fences": True, "required_fence": 1.0},
     "required-fence-on-h1": {"fences": True, "required_fence": 1.0, "optional_fence_on": ("h2", "h3")},

@@ -13,6 +13,7 @@ from raftctl.failover.causes import Cause
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.units import Activity, CleanupState, UnitStatus
 from raftctl.resources.systemd.guards import FlagState, StartFlag
+from simulation import last_host
 from simulation.applications import DISK, UNIT
 from simulation.freezers import Cgroup
 
@@ -143,6 +144,7 @@ class Unit:
         if "start" in argv:
             self._applications.check_start(host, self._name)
             host.file.check_addition(self._name)
+            last_host.check_retry(host, self._name)
             self.record = host.supervisor.report.record
             self.is_manual = False
             self.excuse = ""

@@ -100,7 +100,7 @@ def test_p5_the_worst_finding_decides_the_rating_and_the_outlook(history, standb
     health = tracker(*history)
     assert health.rate(active=False) == standby
     assert health.rate(active=True) == active
-    assert health.outlook is outlook[0]
+    assert health.outlook(standby[0]) is outlook[0]
 
 
 @pytest.mark.parametrize(

@@ -456,7 +456,7 @@ def test_p6_a_changed_check_counts_only_after_it_has_passed_once(check, clock, s
     for status in (1, 1, 1, 1, 0):
         finish_runs(clock, status)
         assert check.trials == [ChangeState.FAILED] * status
-        assert check.eligibility is check.health.outlook is Eligibility.ELIGIBLE
+        assert check.eligibility is check.health.outlook(check.eligibility) is Eligibility.ELIGIBLE
     finish_runs(clock, 1, 1, 1)
     assert check.eligibility is (Eligibility.UNHEALTHY if required else Eligibility.DEGRADED)
 

@@ -53,7 +53,7 @@ class MemoryCluster:
         self.is_down = False
         self.is_starting = False
         self.failures = ()
-        self.units = ()
+        self.units = self.down = ()
         self.node_pid = 0
         self.events = []  # (seconds after START, function), in order
         self.faults = []  # each replaces one `put`, and gets a function that performs it
@@ -89,7 +89,7 @@ class MemoryCluster:
     def status(self):
         problems = (ProblemReport("", code=ProblemCode.STARTING),) if self.is_starting else ()
         state = StateReply("LEADER" if self.leads else "CANDIDATE", pid=self.node_pid)
-        resources = ResourceSummary(failures=self.failures, units=self.units)
+        resources = ResourceSummary(failures=self.failures, units=self.units, down=self.down)
         own = MemberRow(state.address, report=MemberReport(state.state, 1, 1, 1, state_ms=2000))
         return StatusReply(state, members=(own,), problems=problems, resources=resources)
 
@@ -374,6 +374,12 @@ def test_job_that_waited_for_a_failover_waits_for_the_resources(cluster, is_down
     cluster.events = [(3, cluster.promote), (ready_s, cluster.finish_start)]
     assert (cluster.once(), cluster.starts) == (0, 1)
     assert round(cluster.record.run.started - START) == started_s
+
+
+def test_job_waits_for_a_unit_that_the_last_host_is_retrying(cluster):
+    cluster.down = ("web.service",)
+    cluster.events = [(20, lambda: setattr(cluster, "down", ()))]
+    assert cluster.once() == 0 and round(cluster.record.run.started - START) == 20
 
 
 def test_job_waits_for_the_resources_if_the_failover_ends_during_its_first_read(cluster, monkeypatch):
