@@ -21,7 +21,18 @@ import time
 from pathlib import Path
 
 import repository
-from hosts import BOOT_LIMIT_S, HOSTS, RAFTCTL, SECRET, Failed, expect, in_parallel, load_lab, wait_for
+from hosts import (
+    BOOT_LIMIT_S,
+    HOSTS,
+    RAFTCTL,
+    SECRET,
+    SOCKET,
+    Failed,
+    expect,
+    in_parallel,
+    load_lab,
+    wait_for,
+)
 
 VIP = "10.77.0.50"
 PASSWORD = "lab-Passw0rd"
@@ -198,7 +209,7 @@ class Clients:
 class Site:
     """Three hosts with the database on `servers`. `primary` and `replicas` are as of `settle`."""
 
-    def __init__(self, lab, database, megabytes=0):
+    def __init__(self, lab, database, megabytes=0, release=None):
         self.lab = lab
         self.database = database
         self.megabytes = megabytes
@@ -209,7 +220,9 @@ class Site:
         self.saved = set()  # the values in the copies that `settle` has found since the last `verify`
         self.copies = []  # their hosts
         has_packages = self.run(HOSTS[0], f"command -v {database.program}", None)
-        self._archive = None if has_packages else repository.download(lab, HOSTS[0], database.packages)
+        self._archive = (
+            None if has_packages else repository.download(lab, HOSTS[0], database.packages, release)
+        )
         self._in_switch(_BLOCK.format(port=database.port))
         self._is_used = False
         # Compile it only once, for the hosts' Python.
@@ -321,7 +334,7 @@ class Site:
 
     def heal(self):
         self.unblock()
-        self.lab("heal")
+        self._in_switch("flush set bridge lab cuts")
 
     def signal_database(self, host, name):
         self.run(host, f"systemctl kill -s {name} {self.database.unit}")
@@ -351,8 +364,14 @@ class Site:
         return wait_for(what, condition, self.limit_s)
 
     def status(self, host=None):
+        """Return the daemon's reply, or {}. Starting `raftctl status` for each poll is too slow."""
         host = host or next(filter(is_on, reversed(HOSTS)))
-        return json.loads(self.ask(host, "raftctl status --json", None) or "{}")
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as daemon:
+            daemon.settimeout(5)
+            daemon.connect(f"{_in_proc(host)}/root{SOCKET}")
+            daemon.sendall(b'{"action": "status"}\n')
+            return json.loads(daemon.makefile().readline() or "{}")
+        return {}
 
     def problems(self, host=None):
         """Return the problems of `status`, with their hints."""
@@ -429,7 +448,7 @@ class Site:
             state = f"problems: {codes}"
             if "resource_failed" in codes:
                 self.on(self.servers, "systemctl reload raftctl", None)
-            return reply and not codes and holders() == found and found
+            return "problems" in reply and not codes and holders() == found and found
 
         end = time.monotonic() + self.limit_s
         while not (found := is_settled()):

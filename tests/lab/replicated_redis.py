@@ -37,7 +37,7 @@ class Redis(Database):
     promote_by_hand = f"{CLI} replicaof no one"
     deny_room = "mount -t tmpfs -o size=4k none /var/backups && head -c 4096 /dev/zero > /var/backups/filler"
     restore_room = '[ "$(ls -A /var/backups)" = filler ] && umount -l /var/backups'
-    log = "grep -vE 'Connecting to MASTER 127|sync started|Error condition' /var/log/redis/*.log | tail -n 25"
+    log = "grep -avE 'MASTER 127|sync started|Error condition' /var/log/redis/*.log | tail -n 25"
     steps = STEPS
 
     def add(self, value):

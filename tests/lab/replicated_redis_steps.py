@@ -37,6 +37,14 @@ def busy(site):
     recover(site)
 
 
+def torn_log(site):
+    """Redis starts with a log that ends in zeros, as after a power loss."""
+    _, replica = roles(site)
+    tear = 'for log in /var/lib/redis/appendonlydir/*.incr.aof; do truncate -s +5000 "$log"; done'
+    site.run(replica, f"systemctl stop redis-server && {tear} && systemctl start redis-server")
+    recover(site)
+
+
 def password(site):
     """The password can be changed while the site runs, and the replica can then reconnect."""
     for secret in 'a "new" $password\\', PASSWORD:
@@ -193,4 +201,4 @@ def from_hooks(site):
     recover(site)
 
 
-STEPS = (busy, password, refusals, secrets, chain, resynchronized, from_hooks)
+STEPS = (busy, torn_log, password, refusals, secrets, chain, resynchronized, from_hooks)

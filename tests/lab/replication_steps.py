@@ -290,7 +290,8 @@ def cold_start(site):
     recover(site, may_copy=True)
     expect(site.primary == primary, "the outdated host has taken over")
     site.shut_down(*HOSTS)
-    recover(site)
+    # Without a quorum, the primary cannot store its final position.
+    recover(site, may_copy=True)
 
 
 # --- other features
@@ -322,7 +323,7 @@ def lost_in_pause(site):
     with site.all_on_disk():
         site.power_off(primary)
     site.unblock()
-    site.run(WITNESS, "raftctl resume")
+    site.run(WITNESS, f"raftctl fence confirm {primary} --yes && raftctl resume")
     site.expect_no_service(OBSERVE_S)
     recover(site, may_copy=True)
 
@@ -359,7 +360,7 @@ def emergency_overtaken(site):
 
 @step
 def restore(site):
-    """Neither a client nor a backup changes the primary, and a rebuilt cluster skips a stale replica."""
+    """Neither a client nor a backup changes the primary. In a rebuilt cluster, the operator chooses it."""
     former, primary = roles(site)
     site.run(former, "raftctl backup /root/backup")
     site.run(former, f"raftctl transfer {primary}")
@@ -376,6 +377,9 @@ def restore(site):
         site.run(host, "systemctl stop raftctl && find /var/lib/raftctl/8089 -mindepth 1 -delete")
     site.run(former, "raftctl restore /root/backup")
     site.on(HOSTS, "systemctl start raftctl")
+    site.wait("status names the way out", lambda: "raftctl promote" in str(site.problems()))
+    site.expect_no_service(1)
+    site.run(WITNESS, f"raftctl promote {primary} --yes")
     site.served_by(primary)
     recover(site, may_copy=True)
 

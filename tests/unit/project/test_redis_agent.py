@@ -100,6 +100,17 @@ def test_demote_kills_a_redis_that_does_not_answer_unless_it_is_starting(tmp_pat
     assert -redis.returncode == (signal.SIGTERM if state == "activating" else signal.SIGKILL)
 
 
+@pytest.mark.parametrize(
+    "log, rest",
+    [(b"", b""), (b"$1\r\n\0\r\n", b"$1\r\n\0\r\n"), (b"$9\r\nab" + bytes(9000), b"$9\r\n"), (bytes(9), b"")],
+    ids=["empty", "whole", "torn", "only zeros"],
+)
+def test_trim_removes_only_a_last_line_that_ends_in_zeros(tmp_path, log, rest):
+    (tmp_path / "a.1.incr.aof").write_bytes(log)
+    assert run(tmp_path, "trim .").returncode == 0
+    assert (tmp_path / "a.1.incr.aof").read_bytes() == rest
+
+
 def test_a_replica_can_log_in_only_to_the_promotion_that_it_follows(tmp_path):
     def commands(verb, promotion):
         assert run(tmp_path, verb, promotion=promotion).returncode == 0
