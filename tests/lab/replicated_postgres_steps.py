@@ -92,7 +92,7 @@ def slow_reader(site):
 
 
 def wal_gone(site):
-    """A replica that has missed too much WAL copies the database again, as does one without any files."""
+    """A replica that has missed too much WAL copies the database again, as does one that starts without files."""
     _, replica = roles(site)
     identity = f"stat -c %i {DATA}"
     before = site.run(replica, identity)
@@ -103,6 +103,8 @@ def wal_gone(site):
         recover(site)
         expect(site.run(replica, identity) != before, "the primary still had the WAL")
         site.run(replica, f"systemctl stop {site.database.unit} && rm -r {DATA}/*")
+        site.write_for(5)
+        site.run(replica, f"! ls -d {DATA}.* && systemctl start {site.database.unit}")
         recover(site)
     site.run(replica, f"! ls -d {DATA}.*")
 
