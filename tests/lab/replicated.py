@@ -67,6 +67,7 @@ class Database:
     port = 0
     copies = ""  # a glob pattern for the paths that `save` prints
     unsynced_s = 0.0  # a crash may take this much of the latest writes from the primary's own disk
+    cascades = False  # a replica can catch up with a former primary that has restarted read-only
 
     start = ""  # starts the database as the package's installation does
     seed = ""  # before the recipe, on a host that is to hold data: creates the set, with the value 0

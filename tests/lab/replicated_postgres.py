@@ -25,6 +25,7 @@ class Postgres(Database):
     unit = f"postgresql@{VERSION}-main.service"
     port = 5432
     copies = "/var/lib/postgresql/*/main.saved-*"
+    cascades = True
 
     start = _START + " && " + sql(f"alter role postgres password '{PASSWORD}'")
     seed = sql(_CREATE, "insert into writes values (0)")

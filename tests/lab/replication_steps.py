@@ -181,7 +181,7 @@ def stale(site):
         site.expect_no_service(OBSERVE_S)
         expect("raftctl promote" in str(site.problems()), "status does not name the way out")
         recover(site, may_copy=True)
-        expect(site.primary == primary, "the stale replica has taken over")
+        expect(site.primary == primary or site.database.cascades, "the stale replica has taken over")
 
 
 @step
@@ -288,7 +288,7 @@ def cold_start(site):
     site.boot(replica, WITNESS)
     site.expect_no_service(OBSERVE_S)
     recover(site, may_copy=True)
-    expect(site.primary == primary, "the outdated host has taken over")
+    expect(site.primary == primary or site.database.cascades, "the outdated host has taken over")
     site.shut_down(*HOSTS)
     # Without a quorum, the primary cannot store its final position.
     recover(site, may_copy=True)
