@@ -1,10 +1,11 @@
 """The steps of `replication` that are only for PostgreSQL."""
 
+import contextlib
 import shlex
 import time
 
 from hosts import HOSTS, expect
-from replicated import PASSWORD, installs
+from replicated import PASSWORD, VIP, installs, session
 from replication_steps import RAFTCTL_PIDS, no_interruption, recover, roles
 from support.man_pages import display
 
@@ -88,6 +89,33 @@ def slow_reader(site):
     site.served_by(replica)
     # PostgreSQL itself would cancel the query after 30 s.
     expect(site.clients.longest_gap_s(start) < 15, "the promotion has waited for the query")
+    recover(site)
+
+
+def limits(site):
+    """Both servers keep running if max_connections is raised on one, and then lowered again."""
+    _, replica = roles(site)
+    for value in 200, 50:
+        line = f"echo max_connections = {value} > {CONF}/conf.d/limit.conf"
+        site.run(replica, f"{line} && systemctl restart {site.database.unit}")
+        site.settle()
+        site.run(WITNESS, f"raftctl transfer {site.replicas[0]}")
+        recover(site)
+    site.run(replica, f"rm {CONF}/conf.d/limit.conf")
+
+
+def crowded(site):
+    """A primary whose clients have taken every connection has not failed."""
+    primary, _ = roles(site)
+    before = site.run(primary, "cat /run/postgresql/*.pid")
+    with contextlib.ExitStack() as stack:
+        end = time.monotonic() + 6
+        while time.monotonic() < end:
+            with contextlib.suppress(OSError):
+                stack.enter_context(session(site.database, VIP))
+                end = time.monotonic() + 6
+            time.sleep(0.01)
+        expect(site.run(primary, "cat /run/postgresql/*.pid") == before, "the primary was restarted")
     recover(site)
 
 
@@ -205,6 +233,10 @@ def setup_refusals(site):
     expect_refusal(f"echo host all all all trust >> {rules}", "without a password", f"sed -i '$d' {rules}")
     space = "install -d -o postgres /srv/space && " + sql("create tablespace space location '/srv/space'")
     expect_refusal(space, "tablespaces", sql("drop tablespace space"))
+    unlogged = sql("create unlogged table cache ()")
+    expect_refusal(unlogged, "unlogged", sql("alter table cache set logged", "checkpoint"))
+    slot = "alter system set primary_slot_name = '{}'", "select pg_reload_conf()"
+    expect_refusal(sql(slot[0].format("old"), slot[1]), "slot", sql(slot[0].format(""), slot[1]))
     expect_refusal(sql("create role raftctl"), "in use", sql("drop role raftctl"))
     expect_refusal(f"pg_createcluster {VERSION} other", "name one", f"pg_dropcluster {VERSION} other")
     expect_refusal(f"chown root {DATA}/..", "ordinary directory", f"chown postgres {DATA}/..")
@@ -237,4 +269,15 @@ def setup_secrets(site):
         expect(not readable, f"anyone can read the password in {readable}")
 
 
-STEPS = (debian_tools, slow_reader, wal_gone, interrupted, synchronous, twins, setup_refusals, setup_secrets)
+STEPS = (
+    debian_tools,
+    slow_reader,
+    limits,
+    crowded,
+    wal_gone,
+    interrupted,
+    synchronous,
+    twins,
+    setup_refusals,
+    setup_secrets,
+)

@@ -168,8 +168,8 @@ def power_loss(site):
 @step
 def stale(site):
     """A replica beyond maxLag is not promoted, whether its link was broken or its host frozen."""
-    primary, replica = roles(site)
     for is_frozen in False, True:
+        primary, replica = roles(site)
         if is_frozen:
             site.lab.switch("pause", replica)
         become_stale(site, replica)
@@ -282,7 +282,7 @@ def cold_start(site):
     """An outdated host that returns alone gets no VIP. After a shutdown of all hosts, the service returns."""
     primary, replica = roles(site)
     site.power_off(replica)
-    site.write()
+    site.write_for(MAX_LAG_S + 4)
     with site.all_on_disk():
         site.power_off(primary, WITNESS)
     site.boot(replica, WITNESS)
