@@ -120,7 +120,7 @@ def crowded(site):
 
 
 def wal_gone(site):
-    """A replica that has missed too much WAL copies the database again, as does one that starts without files."""
+    """A replica copies the database again if it has missed too much WAL, or starts without files."""
     _, replica = roles(site)
     identity = f"stat -c %i {DATA}"
     before = site.run(replica, identity)
