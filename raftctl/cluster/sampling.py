@@ -104,6 +104,10 @@ class PrimarySampler:
         """Store the final position under `record`, which is about to be closed."""
         report = self._exchange.report
         if report.record != record.index:
+            stored = self._store.current
+            # A switchover has interrupted `promote`, so a successor needs the position of the claim.
+            if not (has_failed or stored.term) and len(stored.samples) > 1:
+                self._store.write(now, stored._replace(samples=stored.samples[-1:]))
             return
         if report.is_final and report.position.is_known:
             primary = self._sample(now, report.position, record)

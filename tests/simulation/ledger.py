@@ -59,6 +59,7 @@ class Ledger:
         self._histories = itertools.count(1)
         self.counts: collections.Counter[str] = collections.Counter()
         self.tenure: _Tenure | None = None
+        self.claim: tuple[int, Database | None] = (0, None)  # the latest takeover record, and whose it is
         self.live: list[Entry] = []  # the writes that the next primary should have
         self._served_ns = 0  # for how long primaries have accepted writes
         self._written_ns: dict[Entry, int] = {}  # that time at each write
@@ -71,7 +72,7 @@ class Ledger:
         self._troubled_at: dict[Host, int] = collections.defaultdict(int)
         self._entitled_at: dict[Database, int] = {}  # when each was last allowed to be a primary
         self._strays: set[Database] = set()
-        self.erased: set[Database] = set()  # those whose data, or raftctl's, was lost since their promotion
+        self.erased: set[Database] = set()  # those that cannot prove their data since their last promotion
 
     def count(self, what: str) -> None:
         self.counts[what] += 1
@@ -173,6 +174,7 @@ class Ledger:
     def note_stray(self, database: Database) -> None:
         """Note that something other than raftctl has promoted `database`."""
         self._strays.add(database)
+        self.erased.add(database)  # it has left the history that raftctl knows
 
     # --- the end of a tenure
 
@@ -198,9 +200,11 @@ class Ledger:
             self.tenure.is_switchover = False
 
     def observe(self, process: Process, status: NodeStatus) -> None:
-        """Note when the last primary's host has closed its record. Until then, a fault makes a failover."""
+        """Follow the takeover records. Until the last primary's is closed, a fault makes a failover."""
         tenure = self.tenure
         record = status.last_record
+        if record and record.instance == process.instance and record.index > self.claim[0]:
+            self.claim = record.index, process.host.database
         if tenure is None or record is None:
             return
         if record.done and record.index > self._served_record:

@@ -5,6 +5,7 @@ The operator usually follows the manual, but sometimes restarts hosts with data 
 
 from __future__ import annotations
 
+from copy import deepcopy
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
@@ -343,9 +344,9 @@ class Operator:
         self._begun += 1
         ids = iter((self._world.new_cluster_id(), host.new_instance()))
         try:
-            recover.write_data(
-                node, former, store, last, BEGIN_S + STEP_S * self._begun, lambda: next(ids), host.disk
-            )
+            now_s = BEGIN_S + STEP_S * self._begun
+            # It changes the store, which a second attempt would read anew.
+            recover.write_data(node, former, deepcopy(store), last, now_s, lambda: next(ids), host.disk)
         except Died:
             self._world.trace(host.name, "is killed while creating a cluster")
         host.disk = host.disk.restarted()

@@ -149,10 +149,13 @@ class Replication:
 
     def _why_operator(self) -> str:
         """Return the documented reason why no database may be promoted without `raftctl promote`, or ""."""
-        tenure = self._world.ledger.tenure
-        if tenure is None:
+        ledger = self._world.ledger
+        # A database is the last primary from its claim on, even if it has never been promoted.
+        if ledger.erased & {ledger.claim[1], ledger.tenure and ledger.tenure.database}:
+            return "the last primary has lost its data"
+        if ledger.tenure is None:
             return "several have data" if sum(bool(each.log) for each in self.databases) > 1 else ""
-        return "the last primary has lost its data" if tenure.database in self._world.ledger.erased else ""
+        return ""
 
     @property
     def has_converged(self) -> bool:

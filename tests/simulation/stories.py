@@ -348,6 +348,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "replication to HOST is cut for N s": _for_a_while("cut_until"),
     "replication to HOST lags by N s": lambda host, ns: setattr(host.database, "lag_ns", ns),
     "there is no room for a copy for N s on HOST": _for_a_while("full_until"),
+    "the agent is slow for N s on HOST": _for_a_while("slow_until"),
     "the database crashes on HOST": lambda host: host.database.crash(SECOND // 5),
     "the database loses its data on HOST": lambda host: host.database.erase(SECOND // 5),
     "operator promotes HOST": lambda host: host.world.replication.promote(host, host.database),
