@@ -196,8 +196,11 @@ class Ledger:
     def note_crash(self, database: Database) -> None:
         self._troubled_at[database.host] = self._world.now
         self._end(database, is_switchover=False)
-        if self.tenure and self.tenure.database is database and not self.tenure.is_closed:
-            self.tenure.is_switchover = False
+        tenure = self.tenure
+        if tenure and tenure.database is database and not tenure.is_closed:
+            tenure.is_switchover = False
+        elif tenure and self.claim[0] > tenure.record and self.claim[1] is database:
+            tenure.is_switchover = False  # from its claim on, the successor is the primary that has failed
 
     def observe(self, process: Process, status: NodeStatus) -> None:
         """Follow the takeover records. Until the last primary's is closed, a fault makes a failover."""
