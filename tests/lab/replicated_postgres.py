@@ -36,7 +36,7 @@ class Postgres(Database):
         {AS_POSTGRES} sh -c "echo {PASSWORD} | {BIN}/initdb --locale C.UTF-8 --pwfile /dev/stdin {DATA}" """
     deny_room = "fallocate -l $(($(df -B1 --output=avail /var | sed 1d) - 110000000)) /var/filler"
     restore_room = f"! ls -d {DATA}.* && rm /var/filler"
-    log = "grep -vE 'waiting for WAL|read-only trans|STATEMENT' /var/log/postgresql/*main.log | tail -n 30"
+    log = "grep -avE 'waiting for WAL|read-only trans|STATEMENT' /var/log/postgresql/*main.log | tail -n 30"
     steps = STEPS
 
     def add(self, value):

@@ -164,7 +164,8 @@ def interrupted(site):
 
 def _make_synchronous(site):
     setting = shlex.quote(display("raftctl-recipes.7", "synchronous_standby_names"))
-    site.on(site.servers, f"echo {setting} >> {CONF}/postgresql.conf && systemctl reload postgresql")
+    site.on(site.servers, f"echo {setting} >> {CONF}/postgresql.conf && sync -f /etc")
+    site.on(site.servers, "systemctl reload postgresql")
 
 
 @installs
