@@ -75,6 +75,7 @@ class Database:
     undo = ""  # the manual's command that leaves a writable database without raftctl
     erase = ""  # with the unit stopped: leaves the files of a database without data
     promote_by_hand = ""
+    tidy = ""  # on the primary, between random faults: frees the room that promotions have taken
     deny_room = ""  # leaves no room for a copy, but enough for raftctl and the database
     restore_room = ""  # reverses that, and fails if a `save` has left files behind
     log = ""  # prints the end of the database's own log

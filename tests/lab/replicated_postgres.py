@@ -10,7 +10,6 @@ _READ_COPY = f"""\
 cd / && ctl="{AS_POSTGRES} {BIN}/pg_ctl -s -D {{path}}" &&
 $ctl -l /dev/null -o '-c fsync=off' start && {AS_POSTGRES} psql -XAt -p 5499 -c 'table writes' &&
 $ctl -m immediate stop"""
-# Each promotion adds a WAL segment of 16 MB, and hundreds of them would fill the small disks.
 _START = f"""\
 cd {CONF} && echo 'host all postgres 10.77.0.100/32 password' >> pg_hba.conf &&
 echo 'wal_keep_size = 64MB' >> postgresql.conf &&
@@ -31,6 +30,8 @@ class Postgres(Database):
     seed = sql(_CREATE, "insert into writes values (0)")
     set_up = f"(umask 077; echo {PASSWORD} > /etc/raftctl/postgres.password) && {SETUP}"
     promote_by_hand = sql("select not pg_is_in_recovery() or pg_promote()")
+    # Each promotion copies the current WAL segment, and those copies stay until the WAL has moved on.
+    tidy = sql("select pg_switch_wal()", "checkpoint")
     undo = f"{promote_by_hand} && {SETUP} undo"
     erase = f"""cd / && rm -r {DATA}/* &&
         {AS_POSTGRES} sh -c "echo {PASSWORD} | {BIN}/initdb --locale C.UTF-8 --pwfile /dev/stdin {DATA}" """
