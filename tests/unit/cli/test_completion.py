@@ -49,7 +49,7 @@ def offered(capfd, *words):
         (["hook", "test", "leader"], ["leader", "leader-change"]),
         (["hook", "test", "f"], ["follower", "fence"]),
         (["completion", ""], ["bash", "zsh", "fish"]),
-        (["help", "repl"], ["replicas", "replace"]),
+        (["help", "repl"], ["replication", "replicas", "replace"]),
         (["help", "top"], ["topics"]),
         (["svcinstall", "--dr"], ["--dry-run"]),
         (["status", "--j"], ["--json"]),

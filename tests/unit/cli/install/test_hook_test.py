@@ -74,7 +74,7 @@ def test_alert_gets_a_test_message_even_if_the_daemon_is_down(tmp_path, monkeypa
 def test_unknown_event_lists_the_valid_ones(hook):
     status, _, stderr = hook("", event="zzzzzz")
     assert status == 2 and stderr.startswith('raftctl: unknown event "zzzzzz"; expected one of: leader, ')
-    assert stderr.endswith(", stop, check, monitor, fence, alert\n")
+    assert stderr.endswith(", stop, check, monitor, fence, fence-test, alert\n")
 
 
 def test_failing_script_exits_1(hook):
