@@ -71,6 +71,8 @@ def _erase(world: World, rng: Rng, database: Database) -> None:
 
 def _lose_file(world: World, rng: Rng, database: Database) -> None:
     database.host.lose_power()
+    if database.host.local_data.is_marked:
+        world.ledger.erased.add(database)  # nothing else says that an emergency start began its history
     database.host.local_data = LocalData()
 
 

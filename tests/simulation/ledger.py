@@ -248,7 +248,11 @@ class Ledger:
         name = database.host.name
         if tenure is None:
             self.count("a first primary")
-            if any(each in other.log for each in lost for other in world.replication.databases):
+            # A server that is neither listed nor a member saves its data when it joins.
+            members = database.host.process.published.view.configuration.members
+            known = {*database.host.listed, *(member.address for member in members)}
+            others = [each for each in world.replication.databases if each.host.address in known]
+            if any(each in other.log for each in lost for other in others):
                 world.fail("P10: the first primary lacks data", name)
             return
         is_same = tenure.database is database
