@@ -340,6 +340,7 @@ def test_every_field_belongs_to_a_key_or_is_derived():
         "data_dir_is_default",
         "secrets",
         "fence_is_required",
+        "fence_test",
         "follower_omits_required",
         "follower_sets_timeout",
         "ambiguous_keys",
