@@ -40,7 +40,7 @@ UNKNOWN_SPAN = re.compile(r"[`*\\]|<\S|\]\(|\]\[|\[\^|~~|&#?\w+;|(?<!\w)_+\w")
 UNKNOWN_LINE = re.compile(
     r"^ *(?:>|[+*] |\d+\) |#+$|[-=_ ]+$|```|~~~|\[.*\]:|[-:| ]*\|[-:| ]*$)", re.MULTILINE
 )
-PAGE_REFERENCE = re.compile(r"(\w(?:[\w.]|\\-)*)(\([1-9]\))")
+PAGE_REFERENCE = re.compile(r"(\\\(..)|(\w(?:[\w.]|\\-)*)(\([1-9]\))")
 
 
 class Unsupported(Exception):
@@ -209,7 +209,10 @@ def _words(text, font):
     if found := UNKNOWN_SPAN.search(text):
         context = text[max(found.start() - 20, 0) : found.end() + 20]
         raise Unsupported(f'unsupported or unbalanced "{found[0]}" in "{context}"; put it in backticks')
-    return PAGE_REFERENCE.sub(rf"\\fB\1\\f{font}\2", text.translate(ESCAPES))
+    # The first alternative skips an escape, whose letters are no part of a page's name.
+    return PAGE_REFERENCE.sub(
+        lambda found: found[1] or rf"\fB{found[2]}\f{font}{found[3]}", text.translate(ESCAPES)
+    )
 
 
 def main():

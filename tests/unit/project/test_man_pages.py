@@ -147,3 +147,10 @@ def test_man_shows_nested_lists_wide_tables_and_text_that_looks_like_roff(tmp_pa
         f"If: {'x' * 50}",
         f"    Then: {'y' * 50}",
     ]
+
+
+def test_a_link_to_a_section_shows_the_page_in_quotes(tmp_path):
+    path = tmp_path / "demo.7.md"
+    path.write_text(f"{TITLE}See [raftctl(1)](raftctl.1.md#files).\n")
+    path.with_suffix("").write_text(generator.generate(path))
+    assert 'See "raftctl(1)".' in shown(path.with_suffix(""))
