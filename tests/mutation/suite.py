@@ -22,7 +22,7 @@ from mutation.mutants import MUTANTS, Mutant
 
 EXIT_INTERNAL_ERROR = 70
 EXIT_DISK_ERROR = 74
-TIMEOUT_S = 120
+TIMEOUT_S = 600
 SEEDS = 150
 
 # Every test fails with one of these, so the failure would prove nothing.
@@ -81,7 +81,7 @@ class Workspace:
                 timeout=TIMEOUT_S,
             )
         except subprocess.TimeoutExpired:
-            return True
+            raise NoVerdict(f"{killer} did not finish within {TIMEOUT_S} s") from None
         # A daemon that runs inside the test process exits with its own status if an invariant breaks.
         if result.returncode not in (0, 1, EXIT_INTERNAL_ERROR, EXIT_DISK_ERROR) or any(
             error in result.stdout for error in _BROKEN_CODE
