@@ -10,9 +10,10 @@ from __future__ import annotations
 from typing import Callable
 
 from raftctl.cluster.applier import Applier
+from raftctl.cluster.fitness import PromotionContext
 from raftctl.cluster.follower_runs import SharedFollowerRuns
 from raftctl.cluster.maintenance import PauseContext, Pauses
-from raftctl.cluster.promotion import PromotionContext, Promotions
+from raftctl.cluster.promotion import Promotions
 from raftctl.cluster.requests import ClientRequests, NodeRequest, NodeRequestHandler, NodeResponse, refuse
 from raftctl.cluster.switchover import Switchovers
 from raftctl.cluster.takeover import BEFORE_GATE, NO_RECORD, LeaderView, Takeover, TakeoverPlan
@@ -209,7 +210,7 @@ class LeaderRole:
     def _update_eligibility(self, now: Instant) -> Instant | None:
         """Tell the core whether this host may lead. Return when to call again, or None."""
         rating = self._rate()
-        if rating.may_lead and (objection := self._promotions.objection):
+        if rating.may_lead and (objection := self._promotions.fitness.objection):
             rating = EligibilityChanged(False, objection, _PENALTIES[Eligibility.INELIGIBLE])
         is_stable = rating.may_lead and not rating.penalty and self._core.view().leader is not None
         if not is_stable or self._preempt_delay_ns is None:
@@ -350,7 +351,9 @@ class LeaderRole:
         """Why this leader's resources will not start, if that is certain."""
         failure = self.failure
         return (
-            Refusal(RefusalReason.START_FAILED, detail=failure) if failure else self._promotions.own_refusal
+            Refusal(RefusalReason.START_FAILED, detail=failure)
+            if failure
+            else self._promotions.fitness.own_refusal
         )
 
     def _advance_promotions(self, now: Instant) -> Instant | None:
@@ -366,7 +369,7 @@ class LeaderRole:
             is_willing=self._rate().may_lead and not core.is_stopping(self._own),
         )
         due = self._promotions.advance(now, context)
-        for token, response in self._promotions.answer_choices(now):
+        for token, response in self._promotions.choices.answer(now):
             self._respond(token, response)
         return due
 
@@ -413,7 +416,7 @@ class LeaderRole:
             self._switchovers.is_busy
             or self._switchovers.awaits_successor
             or self._pauses.is_busy
-            or self._promotions.is_busy
+            or self._promotions.choices.is_busy
             or bool(self._confirmations.queue)
             or self._resign_by is not None
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Callable
 
-from raftctl.cluster.promotion import encode_choice
+from raftctl.cluster.choices import encode_choice
 from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.quantities import MILLISECOND, SECOND
@@ -178,7 +178,7 @@ class Replication:
         lines = []
         for database in self.databases:
             process = database.host.process
-            state = process.machine.promotions.objection or "fit" if process else "down"
+            state = process.machine.promotions.fitness.objection or "fit" if process else "down"
             source = database.source.host.name if database.source else "none"
             lines.append(f"{database.host.name}: {len(database.log)} entries, source {source}, {state}")
         return "; ".join(lines)

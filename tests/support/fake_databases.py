@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Callable
 
+from raftctl.cluster.choices import encode_choice
 from raftctl.cluster.maintenance import encode_pause_request
-from raftctl.cluster.promotion import encode_choice
 from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.cluster.switchover import encode_transfer
 from raftctl.failover.causes import Cause, Reason

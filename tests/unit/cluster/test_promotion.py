@@ -141,6 +141,6 @@ def test_p10_there_is_no_first_primary_until_every_server_has_reported():
 def test_p10_there_is_no_first_primary_while_a_listed_host_is_not_a_member():
     site = Site(EMPTY, EMPTY)
     for node in site.nodes:
-        node.replica.promotions._listed += ("tcp://h:4",)
+        node.replica.promotions.fitness._listed += ("tcp://h:4",)
     site.run(TAKEOVER_MS)
     assert site.primaries == []

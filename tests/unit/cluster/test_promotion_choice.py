@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from support.fake_databases import TAKEOVER_MS, running, stale_site
 
-from raftctl.cluster.promotion import CHOICE_NS
+from raftctl.cluster.choices import CHOICE_NS
 from raftctl.cluster.requests import RequestKind
 from raftctl.failover.replication import EMPTY, UNKNOWN, DatabaseRole, UnfitReason
 from raftctl.util.refusals import RefusalReason
