@@ -25,6 +25,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.model import Journal, Recover, Shutdown
 from raftctl.ipc import PeerEndpoint
 from raftctl.lease_state import LeaseState
+from raftctl.net.endpoints import known_ips
 from raftctl.resources.context import NodeContext
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.manager import ResourceManager, load_journal
@@ -172,7 +173,7 @@ def _endpoints(node: NodeConfig, log: logging.Logger) -> tuple[PeerEndpoint, ...
     try:
         found = usable_endpoints(
             [
-                PeerEndpoint(peer["address"], tuple(peer["ip"]), peer["port"])
+                PeerEndpoint(peer["address"], known_ips(peer), peer["port"])
                 for peer in read_peers(node.data_dir)
             ]
         )

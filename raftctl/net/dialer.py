@@ -23,11 +23,12 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Callable, NamedTuple
 
 from raftctl.cluster.admission import SUPERSEDED, PeerRefusalCode
 from raftctl.cluster.hello import PING, Hello
+from raftctl.net.endpoints import SocketAddress, candidates
 from raftctl.net.handshake import (
     HANDSHAKE_S,
     AdmissionCheck,
@@ -67,9 +68,6 @@ _MS_NS = 1_000_000
 _STALL_CHECK_S = 0.05
 # How many such attempts overlap. They start at least half a round trip apart, so each has time to connect.
 _ATTEMPTS = 4
-
-# (address family, socket address)
-SocketAddress = tuple[int, tuple[Any, ...]]
 
 _log = logging.getLogger(__name__)
 
@@ -632,7 +630,7 @@ def connect(
     that is empty, resolves the name, which is the only step that the waker cannot interrupt.
     """
     last_error: OSError = OSError(errno.EHOSTUNREACH, "no address")
-    for family, sockaddr in _candidates(address, preferred, lookup):
+    for family, sockaddr in candidates(address, preferred, lookup):
         try:
             sock = socket.socket(family, socket.SOCK_STREAM)
         except OSError as error:  # the kernel lacks IPv6
@@ -714,23 +712,6 @@ def _discard_on_close(sock: socket.socket) -> None:
 def _reset(sock: socket.socket) -> None:
     _discard_on_close(sock)
     sock.close()
-
-
-def _candidates(
-    address: Address, preferred: Sequence[SocketAddress], lookup: Callable[[Address], Sequence[SocketAddress]]
-) -> Iterator[SocketAddress]:
-    yield from preferred
-    found = lookup(address) or _resolve(address)
-    yield from (sockaddr for sockaddr in found if sockaddr not in preferred)
-
-
-def _resolve(address: Address) -> list[SocketAddress]:
-    try:
-        found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
-    except ValueError:
-        # The name contains a NUL, or an empty or overlong label.
-        raise socket.gaierror(socket.EAI_NONAME, "no such name") from None
-    return [(family, sockaddr) for family, _, _, _, sockaddr in found]
 
 
 def _connect_one(sock: socket.socket, sockaddr: tuple[Any, ...], waker: Waker) -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from raftctl.cluster.hello import SUPERVISOR, VERSION, Hello
 from raftctl.net.dialer import DialFailure, classify, describe
+from raftctl.net.endpoints import SocketAddress, candidates
 from raftctl.net.handshake import Handshake, complete
 from raftctl.util import clock
 from raftctl.util.addresses import Address
@@ -69,8 +70,8 @@ def probe(
 
 def _probe_one(address: Address, own: Hello, secrets: tuple[Secret, ...], deadline_s: float) -> ProbeResult:
     try:
-        sock = socket.create_connection(address, timeout=max(deadline_s - time.monotonic(), 0.001))
-    except (OSError, UnicodeError) as error:
+        sock = _connect(candidates(address), deadline_s)
+    except OSError as error:
         return ProbeResult(None, describe(error), failure=classify(error))
     with sock:
         try:
@@ -78,3 +79,17 @@ def _probe_one(address: Address, own: Hello, secrets: tuple[Secret, ...], deadli
             return ProbeResult(complete(sock, handshake, deadline_s).theirs, is_up=True)
         except (OSError, ProtocolError) as error:
             return ProbeResult(None, describe(error), is_up=True)
+
+
+def _connect(targets: Iterable[SocketAddress], deadline_s: float) -> socket.socket:
+    """Return a connection to the first of `targets` that accepts one. Raises the last `OSError`."""
+    problem = OSError("no address")
+    for family, sockaddr in targets:
+        try:
+            with socket.socket(family, socket.SOCK_STREAM) as sock:
+                sock.settimeout(max(deadline_s - time.monotonic(), 0.001))
+                sock.connect(sockaddr)
+                return sock.dup()
+        except OSError as error:
+            problem = error
+    raise problem

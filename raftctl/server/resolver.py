@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Callable
 
 from raftctl import ipc
-from raftctl.net.dialer import SocketAddress
+from raftctl.net.endpoints import SocketAddress, known_ips, resolve, socket_addresses
 from raftctl.net.log_limit import LogLimiter
 from raftctl.storage.side_files import PeerRecord, read_peers, write_peers
 from raftctl.util.addresses import Address, packed, parse
@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 
 # How often all names are looked up again.
 REFRESH_S = 30.0
-# How many peer names are remembered. A peer may connect before it is a member, or never become peer.
+# How many peer names are remembered. A peer may connect before it is a member, or never become one.
 _NAMES_LIMIT = 64
 
 
@@ -49,7 +49,7 @@ class PeerAddresses:
         self._known = _read_known(data_dir)
         # Address → the peer's socket addresses from the last lookup, which may predate this process.
         self._cache = {
-            address: _socket_addresses(parse(address), endpoint["ip"])
+            address: socket_addresses(endpoint["ip"], parse(address).port)
             for address, endpoint in self._known.items()
         }
         self._names = {address: endpoint.get("name", "") for address, endpoint in self._known.items()}
@@ -78,7 +78,7 @@ class PeerAddresses:
         self._changed.set()
 
     def cached_addresses(self, address: Address) -> list[SocketAddress]:
-        """Return the peer's socket addresses from the last lookup, and trigger a new peer.
+        """Return the peer's socket addresses from the last lookup, and trigger a new lookup.
 
         The list is empty if the name has not been resolved yet, or no longer resolves. Any thread; never
         blocks.
@@ -104,9 +104,7 @@ class PeerAddresses:
             endpoints = [endpoint for endpoint in results if endpoint]
             records = {endpoint["address"]: endpoint for endpoint in endpoints}
             report = tuple(
-                ipc.PeerEndpoint(
-                    peer["address"], tuple(peer["ip"]), peer["port"], self._name(peer["address"])
-                )
+                ipc.PeerEndpoint(peer["address"], known_ips(peer), peer["port"], self._name(peer["address"]))
                 for peer in endpoints
             )
             # A slow lookup must not bring back former members.
@@ -124,11 +122,10 @@ class PeerAddresses:
 
     def _resolve(self, address: str, known: PeerRecord | None) -> PeerRecord | None:
         """Return the current IP addresses of the host in `address`, or `known` if the lookup fails."""
-        host, port = parse(address)
         try:
-            infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        except (OSError, ValueError) as error:
-            if getattr(error, "errno", None) != socket.EAI_AGAIN:
+            found = resolve(parse(address))
+        except OSError as error:
+            if error.errno != socket.EAI_AGAIN:
                 self._cache.pop(address, None)  # the name is unknown, and the dial must report that
             if known is None:
                 self._log_limiter.problem(
@@ -138,9 +135,10 @@ class PeerAddresses:
                     "supervisor cannot notify that peer if this node crashes",
                 )
             return known
-        self._cache[address] = [(item[0], item[4]) for item in infos]
+        self._cache[address] = found
         self._log_limiter.recovered(address, f"{address} resolves again")
-        return {"address": address, "ip": sorted({str(item[4][0]) for item in infos}), "port": port}
+        ips = sorted({str(sockaddr[0]) for _, sockaddr in found})
+        return {"address": address, "ip": ips, "port": parse(address).port}
 
     def _save(self, endpoints: list[PeerRecord]) -> None:
         try:
@@ -164,9 +162,3 @@ def _read_known(data_dir: str) -> dict[str, PeerRecord]:
         }
     except RaftctlError:
         return {}
-
-
-def _socket_addresses(address: Address, ips: Sequence[str]) -> list[SocketAddress]:
-    return [(socket.AF_INET, (ip, address.port)) for ip in ips if ":" not in ip] + [
-        (socket.AF_INET6, (ip, address.port, 0, 0)) for ip in ips if ":" in ip
-    ]

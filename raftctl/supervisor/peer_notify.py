@@ -13,13 +13,14 @@ import logging
 import os
 import socket
 from collections.abc import Iterator, Sequence
-from typing import Callable, NamedTuple
+from typing import Any, Callable, NamedTuple
 
 from raftctl.cluster import admission
 from raftctl.cluster.hello import NOTICE, RAFT, SUPERVISOR, VERSION, Hello
 from raftctl.config.schema import NodeConfig
 from raftctl.ipc import PeerEndpoint
 from raftctl.net import frames
+from raftctl.net.endpoints import socket_addresses
 from raftctl.net.handshake import Handshake, advance, send_short
 from raftctl.raft.messages import Release
 from raftctl.raft.wire_format import encode_message
@@ -51,14 +52,10 @@ def _check_endpoint(endpoint: PeerEndpoint) -> PeerEndpoint:
 
 def _is_numeric(ip: str) -> bool:
     try:
-        socket.inet_pton(_family(ip), ip)
+        socket.inet_pton(socket.AF_INET6 if ":" in ip else socket.AF_INET, ip)
     except OSError:
         return False
     return True
-
-
-def _family(ip: str) -> int:
-    return socket.AF_INET6 if ":" in ip else socket.AF_INET
 
 
 class Sender(NamedTuple):
@@ -110,15 +107,15 @@ class Delivery:
         self._open: dict[socket.socket, str] = {}  # connection → address of its peer
         for endpoint in endpoints:
             hello = own._replace(expected_address=endpoint.address)
-            for ip in endpoint.ips:
+            for family, sockaddr in socket_addresses(endpoint.ips, endpoint.port):
                 try:
-                    sock = socket.socket(_family(ip), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+                    sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
                 except OSError as error:
                     self._results[endpoint.address] = error.strerror or str(error)
                     continue
                 self._open[sock] = endpoint.address
                 handshake = Handshake(True, hello, secrets, admission.check_hello)
-                self._resume(sock, _exchange(sock, (ip, endpoint.port), handshake, (kind, body)))
+                self._resume(sock, _exchange(sock, sockaddr, handshake, (kind, body)))
         self._timer = loop.after(DEADLINE_NS if self._open else 0, self.finish)
 
     def _resume(self, sock: socket.socket, exchange: Iterator[int]) -> None:
@@ -149,7 +146,7 @@ class Delivery:
 
 
 def _exchange(
-    sock: socket.socket, peer: tuple[str, int], handshake: Handshake, frame: tuple[int, bytes]
+    sock: socket.socket, peer: tuple[Any, ...], handshake: Handshake, frame: tuple[int, bytes]
 ) -> Iterator[int]:
     """Connect `sock`, perform the handshake, send `frame`, and wait for the peer to close the connection.
 

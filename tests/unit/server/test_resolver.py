@@ -23,7 +23,7 @@ class FakeDns:
         self.known = {}
         self.queries = queue.Queue()
         self.gate = threading.Semaphore(0)
-        monkeypatch.setattr(resolver.socket, "getaddrinfo", self._look_up)
+        monkeypatch.setattr(socket, "getaddrinfo", self._look_up)
 
     def _look_up(self, host, port, **_):
         self.queries.put(host)

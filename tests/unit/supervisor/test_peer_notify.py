@@ -88,7 +88,7 @@ def test_dead_or_unresponsive_peer_does_not_affect_the_others(loop, monkeypatch)
 
 
 def test_unsupported_address_family_is_reported(loop, monkeypatch):
-    monkeypatch.setattr(peer_notify, "_family", lambda ip: 99)
+    monkeypatch.setattr(peer_notify, "socket_addresses", lambda ips, port: [(99, (*ips, port))])
     results = deliver(loop, [PeerEndpoint("tcp://h2:8089", ("::1",), 8089)])
     assert results == {"tcp://h2:8089": "Address family not supported by protocol"}
 
