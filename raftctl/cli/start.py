@@ -32,6 +32,7 @@ from raftctl.config.loader import load, pick, validate_join
 from raftctl.config.locate import NoConfiguration, new_demo_config
 from raftctl.config.own_address import UNKNOWN_NAME, HostNotListed, find_bind_problem
 from raftctl.config.schema import Config, NodeConfig, error_prefix, parse_events
+from raftctl.net.endpoints import has_second_address
 from raftctl.storage.datadir import require_private
 from raftctl.supervisor import main
 from raftctl.supervisor.child import Observer
@@ -149,7 +150,7 @@ def _poll_config(config: str | None, on_result: Callable[[Config | Exception], N
 def _load_once(config: str | None) -> Config:
     """Load the file. If this host's name cannot be resolved, assume the address from the last start.
 
-    This lets a node restart while DNS is down.
+    This lets a node restart while DNS is down. The same goes for a host that has only the second network.
     """
     problems: dict[str, str | None] = {}
     try:
@@ -161,6 +162,8 @@ def _load_once(config: str | None) -> Config:
     except HostNotListed:
         before = find_as_started(config)
         if before and problems.get(before.nodes[0].address.host) == UNKNOWN_NAME:
+            return before
+        if before and has_second_address(before.nodes[0]):
             return before
         raise
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 from raftctl.cluster.consistency import EVERY_NS
+from raftctl.cluster.networks import Network
 from raftctl.cluster.requests import NodeRequest, NodeResponse, RemoteAction
 from raftctl.cluster.snapshot_schedule import LOG_BYTES
 from raftctl.cluster.visible_state import NodeStatus
@@ -12,6 +13,7 @@ from raftctl.kv.snapshot_format import Image
 from raftctl.raft.inputs import Decision, Timing, View
 from raftctl.raft.messages import Install, SnapshotMark, Write
 from raftctl.util.addresses import Address
+from raftctl.util.instants import Instant
 
 
 class Identity(NamedTuple):
@@ -72,6 +74,12 @@ class Ports(Protocol):
 
     def disconnect(self) -> None:
         """Close all peer connections, including incoming ones, and stop dialing until the next `dial`."""
+
+    def last_heard(self, instance: str, network: Network, /) -> Instant | None:
+        """Return when anything last arrived from that node on `network`, or None if nothing has.
+
+        Always None unless both nodes have "secondNetwork", with which they ping several times a second.
+        """
 
     def respond(self, request: NodeRequest, response: NodeResponse, /) -> None:
         """Deliver the response to a local client."""

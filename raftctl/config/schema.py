@@ -148,6 +148,8 @@ class NodeConfig(NamedTuple):
     ambiguous_keys: tuple[str, ...] = ()
     """The keys for which `is_ambiguous` holds. `preflight/notation_check.py` judges them."""
     replication: Replication | None = None
+    second_network: str | None = None
+    """A subnet in canonical form, such as "192.168.9.0/24"."""
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:

@@ -569,11 +569,18 @@ class Servers:
         self._servers.append(server)
         server.start()
 
+    def remove(self, sock: socket.socket) -> None:
+        """Stop accepting on a socket that was added. Its connections stay open."""
+        stopped = [server for server in self._servers if server.socket is sock]
+        for server in stopped:
+            self._servers.remove(server)
+            server.stop(STALLED_S)
+
     def close(self, deadline_s: float) -> None:
         """Stop accepting, let connections finish, then close the rest; all within `deadline_s` seconds."""
         end_s = time.monotonic() + deadline_s
         self._is_closed = True
-        for server in self._servers:
+        for server in list(self._servers):
             server.stop(max(0.0, end_s - time.monotonic()))
         self.connections.drain_all(max(0.0, end_s - time.monotonic()))
 

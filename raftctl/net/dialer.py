@@ -7,6 +7,9 @@ the rest. A closed connection proves nothing about the peer (P4.4).
 TCP doubles its retransmission timeout during an outage, so a connection can stay silent for as long again
 after the network is back. A stalled connection is therefore replaced, but only once a new one is established:
 if the peer is down or the old connection recovers first, nothing is lost.
+
+With a second network, a peer has a connection on each, and both carry the same stream (`streams.py`). The
+node hears of the stream as if it were one connection, which is up while either of them is.
 """
 
 from __future__ import annotations
@@ -19,16 +22,18 @@ import logging
 import os
 import select
 import socket
-import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Callable, NamedTuple
 
-from raftctl.cluster.admission import SUPERSEDED, PeerRefusalCode
-from raftctl.cluster.hello import PING, Hello
-from raftctl.net.endpoints import SocketAddress, candidates
+from raftctl.cluster.admission import SUPERSEDED, PeerRefusalCode, check_hello
+from raftctl.cluster.hello import PING, SECOND_ADDRESS, Announcement, Hello
+from raftctl.cluster.networks import Network
+from raftctl.cluster.records import encode_record
+from raftctl.net.acceptor import is_readable, shutdown
+from raftctl.net.endpoints import SocketAddress, candidates, discard_on_close, socket_addresses
 from raftctl.net.handshake import (
     HANDSHAKE_S,
     AdmissionCheck,
@@ -40,11 +45,11 @@ from raftctl.net.handshake import (
     complete,
 )
 from raftctl.net.log_limit import LogLimiter
-from raftctl.net.send_queue import SendQueue
+from raftctl.net.send_queue import Outlet, SendQueue
 from raftctl.net.tcp_info import read_tcp_info
 from raftctl.util import clock, linux
 from raftctl.util.addresses import Address, abbreviate
-from raftctl.util.errors import ProtocolError, RaftctlError
+from raftctl.util.errors import ProtocolError, RaftctlError, not_none
 from raftctl.util.instants import Instant
 from raftctl.util.secret import Secret
 
@@ -68,6 +73,10 @@ _MS_NS = 1_000_000
 _STALL_CHECK_S = 0.05
 # How many such attempts overlap. They start at least half a round trip apart, so each has time to connect.
 _ATTEMPTS = 4
+# The second network waits this long before it opens a stream, so that it usually joins the first's instead.
+_HEAD_START_S = 0.1
+# A network counts as lost once it has not worked for this long. Both may take as long to notice a dead host.
+LOST_S = 3.0
 
 _log = logging.getLogger(__name__)
 
@@ -144,6 +153,16 @@ class ConnectionStatus(NamedTuple):
     refused_hello: Hello | None = None
     failure: DialFailure | None = None  # the kind of `problem`
     refusal_code: PeerRefusalCode | None = None  # set if `failure` is REJECTED
+    # Each network, and why it is lost or None. Empty unless both ends have an address on the second.
+    networks: tuple[tuple[Network, str | None], ...] = ()
+
+
+class SecondRoutes(NamedTuple):
+    """The IP addresses on the second network. `own` is "" if this host has none; then `peers` is empty."""
+
+    own: str
+    peers: Mapping[str, str]  # by configured address
+    ping_s: float  # the longest silence on any connection
 
 
 class _Link(NamedTuple):
@@ -151,7 +170,7 @@ class _Link(NamedTuple):
 
     sock: socket.socket
     established: Established
-    generation: int
+    own: Hello
 
 
 class Dialer:
@@ -191,7 +210,8 @@ class Dialer:
         # Shared by all peers, so that a peer that is removed and added again never reuses a generation.
         self.generations = itertools.count(1)
         self._lock = threading.Lock()
-        self._connections: dict[Address, _Connection] = {}
+        self._peers: dict[Address, _Peer] = {}
+        self.second: SecondRoutes | None = None
         self._closed = False
 
     def set_targets(self, addresses: Iterable[Address]) -> None:
@@ -199,53 +219,67 @@ class Dialer:
         with self._lock:
             if self._closed:
                 return
-            previous = self._connections
+            previous = self._peers
             # Replace the dictionary, because `send` reads it without the lock.
-            self._connections = connections = {
-                address: previous.get(address) or _Connection(self, address)
-                for address in sorted(set(addresses))
+            self._peers = {
+                address: previous.get(address) or _Peer(self, address) for address in sorted(set(addresses))
             }
-        for address, connection in previous.items():
-            if address not in connections:
-                connection.stop(0.0)
-        for connection in connections.values():
-            connection.start()
+            for address, peer in previous.items():
+                if address not in self._peers:
+                    peer.stop(0.0)
+            for peer in self._peers.values():
+                peer.start()
+
+    def set_second(self, second: SecondRoutes | None) -> None:
+        """Use these addresses on the second network, or only the first network for None. Thread-safe."""
+        with self._lock:
+            if second != self.second:
+                self.second = second
+                for peer in self._peers.values():
+                    peer.start()
+                    peer.wake()
+
+    @property
+    def second_address(self) -> str | None:
+        """The value for that field of this node's hello."""
+        second = self.second
+        return second.own if second else None
 
     def set_secrets(self, secrets: tuple[Secret, ...]) -> None:
         """Switch to `secrets` and redial connections that used any other. Thread-safe."""
         self.secrets = secrets
-        for connection in self._connections.values():
-            connection.waker.wake()
+        for peer in self._peers.values():
+            peer.wake()
 
     def send(self, address: Address, kind: int, body: bytes, urgent: bool = False) -> bool:
         """Send or queue a frame without blocking. Return False if there is no connection."""
-        connection = self._connections.get(address)
-        return connection is not None and connection.send(kind, body, urgent)
+        peer = self._peers.get(address)
+        return peer is not None and peer.send(kind, body, urgent)
 
     def redial(self, address: Address) -> None:
         """Redial `address` without backoff, because that peer has just connected to us. Thread-safe."""
-        connection = self._connections.get(address)
-        if connection is not None:
+        peer = self._peers.get(address)
+        for connection in peer.connections if peer else ():
             connection.redial()
 
     def status(self) -> dict[Address, ConnectionStatus]:
         """Return the state of each connection, sorted by address. Thread-safe."""
-        return {address: connection.status for address, connection in self._connections.items()}
+        return {address: peer.status for address, peer in self._peers.items()}
 
     def round_trips(self) -> dict[Address, float]:
         """Return the kernel's recent minimum round-trip time, in ms, to each connected peer. Thread-safe.
 
         The mean would be inflated by delayed acknowledgments.
         """
-        rtts = {address: read_tcp_info(one.sock).min_rtt_ms for address, one in self._connections.items()}
+        rtts = {address: read_tcp_info(one.sock).min_rtt_ms for address, one in self._peers.items()}
         return {address: rtt_ms for address, rtt_ms in rtts.items() if rtt_ms is not None}
 
     def endpoints(self) -> dict[Address, Address]:
         """Return the IP address and port at which each connected peer was reached. Thread-safe."""
         found = {}
-        for address, connection in self._connections.items():
-            sock = connection.sock
-            if sock is None or not connection.status.connected_since:
+        for address, peer in self._peers.items():
+            sock = peer.sock
+            if sock is None:
                 continue
             try:
                 # Unlike `getpeername` alone, this keeps the zone of a link-local address.
@@ -262,39 +296,39 @@ class Dialer:
         end_s = time.monotonic() + deadline_s
         with self._lock:
             self._closed = True
-            connections = self._connections
-            self._connections = {}
-        for connection in connections.values():
-            connection.stop(end_s)
-        for connection in connections.values():
-            connection.join(max(0.0, end_s - time.monotonic()))
+            peers = self._peers
+            self._peers = {}
+        for peer in peers.values():
+            peer.stop(end_s)
+        for peer in peers.values():
+            for connection in peer.connections:
+                connection.join(max(0.0, end_s - time.monotonic()))
 
 
-class _Connection:
+class _Peer:
+    """The stream to one peer, and its connection on each network. Tells the node what becomes of it."""
+
     def __init__(self, dialer: Dialer, address: Address) -> None:
-        self._dialer = dialer
-        self._address = address
-        self.waker = Waker()
-        self.queue = SendQueue(self.waker.wake)
-        self._thread = threading.Thread(
-            target=self._run, name=f"out-{address.host}:{address.port}", daemon=True
-        )
-        self._flush_until_s = 0.0
-        self._check_stall_at_s = 0.0
-        self._redial_requested = threading.Event()
+        self.dialer = dialer
+        self.address = address
+        self.queue = SendQueue()
+        self.connections: tuple[_Connection, ...] = (_Connection(self),)  # the first network's comes first
+        self._lock = threading.Lock()  # orders the changes of `stream`, and what is posted about them
+        self.stream: _Link | None = None  # the link that opened it, which may have closed since
         self._since: Instant | None = None
-        self._error: Exception | None = None  # why the last dial or connection ended
+        self._announced: str | None = None  # the second address that the peer has from this stream
+        self._error: Exception | None = None  # why the last dial or stream ended
         self._refused_hello: Hello | None = None
-        self.sock: socket.socket | None = None  # of the current connection
-        # The peer's last known IP addresses, and whether to try them before resolving its name.
-        self._cached_addresses = dialer.cached_addresses(address)
-        self._prefer_cached = True
+        self._check_stall_at_s = 0.0
+        self.is_stopped = False
 
     @property
     def status(self) -> ConnectionStatus:
         error = self._error
+        connections = self.connections
+        networks = tuple((one.network, one.why_lost) for one in connections) if len(connections) > 1 else ()
         if error is None:
-            return ConnectionStatus(self._since, None, self.queue.dropped)
+            return ConnectionStatus(self._since, None, self.queue.dropped, networks=networks)
         return ConnectionStatus(
             self._since,
             describe(error),
@@ -302,7 +336,133 @@ class _Connection:
             self._refused_hello,
             classify(error),
             error.code if isinstance(error, Refused) else None,
+            networks,
         )
+
+    @property
+    def sock(self) -> socket.socket | None:
+        """The socket of a connection, preferably of one that works."""
+        return max(self.connections, key=lambda one: (one.works, one.sock is not None)).sock
+
+    def start(self) -> None:
+        """Start the connections that the dialer's addresses call for. Only under the dialer's lock."""
+        second = self.dialer.second
+        target = second.peers.get(str(self.address)) if second else None
+        route = (second.own, target) if second and target else None
+        first, *others = self.connections
+        if route != (others[0].route if others else None):
+            for connection in others:
+                connection.stop(0.0)
+            self.connections = (first, _Connection(self, route)) if route else (first,)
+            first.working_at_s = time.monotonic()
+        for connection in self.connections:
+            connection.start()
+
+    def wake(self) -> None:
+        for connection in self.connections:
+            connection.waker.wake()
+
+    def stop(self, flush_until_s: float) -> None:
+        self.is_stopped = True
+        for connection in self.connections:
+            connection.stop(flush_until_s)
+
+    def send(self, kind: int, body: bytes, urgent: bool) -> bool:
+        """Send or queue a frame. Checking for a stall here spares the connections' threads from polling."""
+        is_connected = self.queue.put(kind, body, urgent)
+        if self.queue.last_put_s >= self._check_stall_at_s:
+            self._check_stall_at_s = self.queue.last_put_s + _STALL_CHECK_S
+            for connection in self.connections:
+                if connection.is_stalled():
+                    connection.waker.wake()
+        return is_connected
+
+    def announce(self) -> None:
+        """Tell the peer if this host's address on the second network has changed since its hello."""
+        with self._lock:
+            own = self.dialer.second_address
+            if own != self._announced:
+                self._announced = own
+                self.queue.put(SECOND_ADDRESS, encode_record(Announcement(own)), urgent=True)
+
+    def joinable(self, connection: _Connection) -> int:
+        """Return the generation of the stream if another connection carries it, and otherwise 0."""
+        stream = self.stream
+        is_carried = any(other.works for other in self.connections if other is not connection)
+        return stream.own.generation if stream and is_carried else 0
+
+    def up(self, connection: _Connection, link: _Link, outlet: Outlet) -> bool:
+        """Open or join the stream, as the hello of `link` said. Return False if that is no longer right."""
+        theirs = link.established.theirs
+        with self._lock:
+            stream = self.stream
+            if link.own.joins != self.joinable(connection):
+                return False
+            if stream and link.own.joins:
+                # A release without the key would take the connection for a new one.
+                can_join = theirs.second_address is not None
+                is_same = theirs.start_id == stream.established.theirs.start_id
+                return can_join and is_same and self.queue.join(outlet) and connection.use(link.sock, outlet)
+            for each in self.connections:
+                each.abandon()
+            # Attach first, because the node may send a frame as soon as it sees `ConnectionUp`.
+            self.queue.attach(outlet)
+            connection.use(link.sock, outlet)
+            if stream:  # the node must learn that frames were lost
+                self.dialer.post(ConnectionDown(self.address, stream.own.generation, "stalled"))
+            self.stream = link
+            self._since = clock.now()
+            self._announced = link.own.second_address
+            self._error = self._refused_hello = None
+            self.dialer.post(ConnectionUp(self.address, link.own.generation, theirs))
+            return True
+
+    def down(self, error: Exception, theirs: Hello | None = None, *, is_dial: bool) -> None:
+        """Report a closed connection or a failed dial, unless the other network carries the stream."""
+        with self._lock:
+            stream = self.stream
+            if self.queue.outlets or is_dial == bool(stream):
+                return
+            self.stream = self._since = None
+            if self.is_stopped:
+                return
+            self._error = error
+            code = error.code if isinstance(error, Refused) else None
+            self._refused_hello = theirs if code in SUPERSEDED else None
+            if code is PeerRefusalCode.CLUSTER and theirs:
+                self.dialer.post(ForeignClusterSeen(self.address, theirs))
+            generation = stream.own.generation if stream else 0
+            exclusion = code if isinstance(error, Excluded) else None
+            self.dialer.post(
+                ConnectionDown(self.address, generation, describe(error), exclusion, code is not None)
+            )
+
+
+class _Connection:
+    """Keeps a connection to a peer on one network. On the second, `route` is the own and the peer's IP."""
+
+    def __init__(self, peer: _Peer, route: tuple[str, str] | None = None) -> None:
+        self._peer = peer
+        self._dialer = peer.dialer
+        self._address = address = peer.address
+        self.route = route
+        self.network = Network.SECOND if route else Network.FIRST
+        self._log_source = self.network.value + str(address)
+        self.waker = Waker()
+        self._thread = threading.Thread(
+            target=self._run, name=f"out-{route[1] if route else address.host}:{address.port}", daemon=True
+        )
+        self._flush_until_s = 0.0
+        self._redial_requested = threading.Event()
+        self._error: Exception | None = None  # why the last dial or connection ended
+        self.sock: socket.socket | None = None  # of the current connection
+        self._outlet: Outlet | None = None
+        self.working_at_s = time.monotonic()  # when it last worked, or last had no chance to
+        # The peer's last known IP addresses, and whether to try them before resolving its name.
+        self._cached_addresses = (
+            socket_addresses(route[1:], address.port) if route else self._dialer.cached_addresses(address)
+        )
+        self._prefer_cached = True
 
     def start(self) -> None:
         if self._thread.ident is None:
@@ -312,20 +472,46 @@ class _Connection:
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
 
-    def send(self, kind: int, body: bytes, urgent: bool) -> bool:
-        """Send or queue a frame. Checking for a stall here spares the connection's thread from polling."""
-        is_connected = self.queue.put(kind, body, urgent)
-        if self.queue.last_put_s >= self._check_stall_at_s:
-            self._check_stall_at_s = self.queue.last_put_s + _STALL_CHECK_S
-            if self._is_stalled():
-                self.waker.wake()
-        return is_connected
-
-    def _is_stalled(self) -> bool:
+    def is_stalled(self) -> bool:
         return read_tcp_info(self.sock).is_stalled
 
+    @property
+    def works(self) -> bool:
+        """Whether it carries the stream, and TCP is getting through."""
+        return self._outlet in self._peer.queue.outlets and not self.is_stalled()
+
+    @property
+    def why_lost(self) -> str | None:
+        """Why the network has not worked for `LOST_S`, or None."""
+        if self.works or time.monotonic() < self.working_at_s + LOST_S:
+            return None
+        if getattr(self._error, "errno", None) == errno.EADDRNOTAVAIL:
+            return "its own address there is gone"
+        return describe(self._error or socket.timeout())
+
+    def use(self, sock: socket.socket, outlet: Outlet) -> bool:
+        """Record that `sock` now carries the stream, in place of any stalled socket. Returns True."""
+        self._release()
+        self.sock = sock
+        self._outlet = outlet
+        self._error = None
+        return True
+
+    def _release(self) -> None:
+        if self._outlet:
+            self._peer.queue.detach(self._outlet)
+        self.sock = self._outlet = None
+
+    def abandon(self) -> None:
+        """Make the thread reset its connection, or its frames could arrive after those of a new stream."""
+        self.working_at_s = time.monotonic()
+        if sock := self.sock:
+            with contextlib.suppress(OSError):  # it has just been closed
+                discard_on_close(sock)
+            shutdown(sock, socket.SHUT_RD)
+
     def redial(self) -> None:
-        if self._since is None:
+        if self.sock is None:
             self._redial_requested.set()
             self.waker.wake()
 
@@ -351,158 +537,187 @@ class _Connection:
         except _Closing:
             return
         finally:
-            self.queue.detach()
             self.waker.close()
 
     def _connect_and_serve(self) -> bool:
         """Dial and run the connection until it closes. Return True if it lasted for `_STABLE_NS`."""
-        dialer = self._dialer
-        generation = next(self._dialer.generations)
-        sock: socket.socket | None = None
+        link = self._dial()
+        if link is None:
+            return False
+        connected_at = clock.now()
+        outcome: Exception = BrokenPipeError(errno.EPIPE, "closed by this node")
+        try:
+            while isinstance(served := self._serve(link), _Link):
+                _reset(link.sock)  # or its frames could arrive after newer ones
+                link = served
+            outcome = served
+        finally:
+            self._release()
+            link.sock.close()
+            self._log_failure(outcome)
+            self._peer.down(outcome, is_dial=False)
+        return clock.now().since(connected_at) >= _STABLE_NS
+
+    def _dial(self) -> _Link | None:
+        """Return a connection that carries the stream, or None. Raises `_Closing`."""
         handshake: Handshake | None = None
         try:
             self.waker.clear()  # discard a wakeup from the backoff period
+            if self.route and not self._peer.stream:
+                self.waker.sleep(_HEAD_START_S)
             if self.waker.is_stopped:
                 raise _Closing
-            preferred = self._cached_addresses if self._prefer_cached else ()
-            sock = connect(self._address, preferred, dialer.cached_addresses, dialer.silence_ns, self.waker)
-            own = dialer.own_hello(str(self._address), generation)
-            handshake = Handshake(True, own, dialer.secrets, dialer.check_peer)
-            established = complete(sock, handshake, time.monotonic() + HANDSHAKE_S, self._is_readable)
-            self._cached_addresses = [(sock.family, sock.getpeername())]
-            self._prefer_cached = True
-            self._redial_requested.clear()
+            sock = connect(self._targets(), self._dialer.silence_ns, self.waker, self._source)
+            with contextlib.ExitStack() as cleanup:
+                cleanup.callback(sock.close)
+                handshake = self._new_handshake()
+                established = complete(sock, handshake, time.monotonic() + HANDSHAKE_S, self._is_readable)
+                self._cached_addresses = [(sock.family, sock.getpeername())]
+                self._prefer_cached = True
+                self._redial_requested.clear()
+                link = _Link(sock, established, handshake.own)
+                if not self._up(link):
+                    return None
+                cleanup.pop_all()
+                return link
         except _Redial:
             self._prefer_cached = True
-            return False
         except (OSError, RaftctlError) as error:
-            is_foreign = isinstance(error, Refused) and error.code is PeerRefusalCode.CLUSTER
-            if is_foreign and handshake and handshake.theirs:
-                dialer.post(ForeignClusterSeen(self._address, handshake.theirs))
-            is_outdated = isinstance(error, Refused) and error.code in SUPERSEDED
-            self._refused_hello = handshake.theirs if handshake and is_outdated else None
             # The peer may have moved, so resolve its name first next time, unless resolving is what failed.
             self._prefer_cached = isinstance(error, socket.gaierror)
             # Refusals and protocol errors do not clear by themselves, so they are warnings.
-            level = logging.WARNING if isinstance(error, RaftctlError) else logging.INFO
-            self._down(0, error, level)
-            return False
-        else:
-            self._refused_hello = None
-            link = _Link(sock, established, generation)
-            self._up(link)
-            connected_at = clock.now()
-            while isinstance(outcome := self._serve(link.sock, link.established), _Link):
-                self._replace(link, outcome)
-                link = outcome
-                sock = link.sock
-            self._down(link.generation, outcome)
-            return clock.now().since(connected_at) >= _STABLE_NS
-        finally:
-            self.queue.detach()
-            self._since = self.sock = None
-            if sock is not None:
-                sock.close()
+            self._log_failure(error, logging.WARNING if isinstance(error, RaftctlError) else logging.INFO)
+            theirs = handshake.theirs if handshake else None
+            # Another host may have the peer's second address by now, and says nothing about the peer.
+            if not self.route or (theirs and theirs.address == str(self._address)):
+                self._peer.down(error, theirs, is_dial=True)
+        return None
+
+    @property
+    def _source(self) -> str | None:
+        return self.route[0] if self.route else None
+
+    def _targets(self) -> Iterator[SocketAddress]:
+        if self.route:
+            yield from self._cached_addresses
+            return
+        # The name may have an address on each network.
+        second = [one.route[1] for one in self._peer.connections if one.route]
+        preferred = self._cached_addresses if self._prefer_cached else ()
+        skipped = []
+        has_first = False
+        for target in candidates(self._address, preferred, self._dialer.cached_addresses):
+            if target[1][0] in second:
+                skipped.append(target)
+            else:
+                has_first = True
+                yield target
+        yield from () if has_first else skipped
+
+    def _new_handshake(self) -> Handshake:
+        dialer = self._dialer
+        own = dialer.own_hello(str(self._address), next(dialer.generations))
+        own = own._replace(on_second=bool(self.route), joins=self._peer.joinable(self))
+        # See the listener for why a connection that joins is not checked for a rollback.
+        return Handshake(True, own, dialer.secrets, check_hello if own.joins else dialer.check_peer)
 
     def _is_readable(self, sock: socket.socket, deadline_s: float) -> bool:
         return _wait(sock, select.POLLIN, deadline_s, self.waker)
 
-    def _up(self, link: _Link) -> None:
-        sock, established, generation = link
-        # Attach first, because the node may send a frame as soon as it sees `ConnectionUp`.
-        self.queue.attach(sock.send, established.session.encrypt)
-        self._since = clock.now()
-        self._error = None
-        self.sock = sock
-        self._dialer.log_limiter.recovered(
-            str(self._address),
-            f"connected to {self._dialer.name(str(self._address))}, instance {established.theirs.instance}",
-            or_new=True,
-        )
-        self._dialer.post(ConnectionUp(self._address, generation, established.theirs))
+    @property
+    def _name(self) -> str:
+        where = f" on the {self.network.value} network" if len(self._peer.connections) > 1 else ""
+        return self._dialer.name(str(self._address)) + where
 
-    def _down(self, generation: int, error: Exception, level: int = logging.INFO) -> None:
-        self.queue.detach()
-        self._since = None
-        if self.waker.is_stopped:
-            return
+    def _up(self, link: _Link) -> bool:
+        outlet = Outlet(link.sock.send, link.established.session.encrypt, self.waker.wake)
+        if not self._peer.up(self, link, outlet):
+            return False
+        line = f"connected to {self._name}, instance {link.established.theirs.instance}"
+        self._dialer.log_limiter.recovered(self._log_source, line, or_new=True)
+        return True
+
+    def _log_failure(self, error: Exception, level: int = logging.INFO) -> None:
         self._error = error
-        reason = describe(error)
-        line = f"no connection to {self._dialer.name(str(self._address))}: {reason}"
-        self._dialer.log_limiter.problem(str(self._address), reason, line, level)
-        exclusion = error.code if isinstance(error, Excluded) else None
-        is_up = isinstance(error, Refused)
-        self._dialer.post(ConnectionDown(self._address, generation, reason, exclusion, is_up))
+        if not self.waker.is_stopped:
+            reason = describe(error)
+            line = f"no connection to {self._name}: {reason}"
+            self._dialer.log_limiter.problem(self._log_source, reason, line, level)
 
-    def _replace(self, old: _Link, new: _Link) -> None:
-        self.queue.detach()
-        _reset(old.sock)  # or its frames could arrive after newer ones
-        line = f"replaced a stalled connection to {self._dialer.name(str(self._address))}"
-        # With a source of its own, so that no "connected" line follows.
-        self._dialer.log_limiter.problem(line, "stalled", line, logging.INFO)
-        # The node must learn that frames were lost.
-        self._dialer.post(ConnectionDown(self._address, old.generation, "stalled"))
-        self._up(new)
-
-    def _dial_replacement(self, stalled: socket.socket) -> _Link | None:
-        """Return a new connection, or None as soon as `stalled` recovers or closes.
+    def _replace(self, stalled: socket.socket) -> _Link | None:
+        """Return a new connection that is in use, or None as soon as `stalled` recovers or closes.
 
         Raises `OSError` or `RaftctlError` if the handshake fails, and `_Closing`.
         """
         dialer = self._dialer
-        sock = _connect_while_stalled(stalled, self._cached_addresses[0], dialer.silence_ns, self.waker)
+        target = self._cached_addresses[0]
+        sock = _connect_while_stalled(stalled, target, dialer.silence_ns, self.waker, self._source)
         if sock is None:
             return None
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(_reset, sock)
-            generation = next(dialer.generations)
-            own = dialer.own_hello(str(self._address), generation)
-            handshake = Handshake(True, own, dialer.secrets, dialer.check_peer)
+            handshake = self._new_handshake()
             deadline_s = time.monotonic() + HANDSHAKE_S
-            while self._is_stalled():
+            while self.is_stalled():
                 if established := advance(sock, handshake):
+                    link = _Link(sock, established, handshake.own)
+                    line = f"replaced a stalled connection to {self._name}"
+                    # With a source of its own, so that no "connected" line follows.
+                    dialer.log_limiter.problem(line, "stalled", line, logging.INFO)
+                    if not self._up(link):
+                        return None
                     cleanup.pop_all()
-                    return _Link(sock, established, generation)
+                    return link
                 if time.monotonic() >= deadline_s:
                     raise socket.timeout("timed out")
                 self._is_readable(sock, time.monotonic() + _STALL_CHECK_S)
         return None
 
-    def _serve(self, sock: socket.socket, established: Established) -> Exception | _Link:
+    def _serve(self, link: _Link) -> Exception | _Link:
         """Flush and ping. Return the cause when the connection closes, or its replacement if it stalls."""
-        queue = self.queue
+        sock, established, _ = link
+        queue = self._peer.queue
+        outlet = not_none(self._outlet)
         waker = self.waker
         # The peer's silence timeout may be shorter than ours.
         peer_silence_ns = SILENT_ELECTIONS * established.theirs.election_min_ns or self._dialer.silence_ns
-        ping_after_s = min(self._dialer.silence_ns, peer_silence_ns) * _PING_FRACTION / 1e9
+        longest_s = min(self._dialer.silence_ns, peer_silence_ns) * _PING_FRACTION / 1e9
         poller = select.poll()
         poller.register(sock, select.POLLIN)
         poller.register(waker, select.POLLIN)
         while not waker.is_stopped:
             if established.is_revoked(self._dialer.secrets):
                 return ProtocolError("its key was removed from the secret file")
+            self._peer.announce()
+            second = self._dialer.second
+            ping_after_s = min(longest_s, second.ping_s) if second else longest_s
             ready = _poll(poller, queue.last_put_s + ping_after_s)
             if waker.fileno() in ready:
                 waker.clear()
+            if outlet not in queue.outlets:
+                discard_on_close(sock)
+                return outlet.broken or socket.timeout("timed out")
             if ready.get(sock.fileno(), 0) & ~select.POLLOUT:
                 return _close_cause(sock)
             try:
-                if self._is_stalled() and (replacement := self._dial_replacement(sock)):
+                if not self.is_stalled():
+                    self.working_at_s = time.monotonic()
+                elif replacement := self._replace(sock):
                     return replacement
             except (OSError, RaftctlError) as error:
                 # The next dial reports the cause, if it persists.
                 _log.debug("cannot replace a stalled connection: %s", error)
-                _discard_on_close(sock)
+                discard_on_close(sock)
                 return socket.timeout("timed out")
-            is_empty = queue.flush()
-            if queue.broken is not None:
-                return queue.broken
+            is_empty = queue.flush(outlet)
+            if outlet.broken is not None:
+                return outlet.broken
             poller.modify(sock, select.POLLIN if is_empty else select.POLLIN | select.POLLOUT)
             if time.monotonic() >= queue.last_put_s + ping_after_s:
                 queue.put(PING, b"", urgent=True)
         poller = select.poll()
         poller.register(sock, select.POLLOUT)
-        while not queue.flush() and queue.broken is None and time.monotonic() < self._flush_until_s:
+        while not queue.flush(outlet) and time.monotonic() < self._flush_until_s:
             _poll(poller, self._flush_until_s)
         return BrokenPipeError(errno.EPIPE, "closed by this node")
 
@@ -557,6 +772,12 @@ class Waker:
         """Interrupt the current wait and all later ones."""
         self.is_stopped = True
         self.wake()
+
+    def sleep(self, duration_s: float) -> None:
+        """Wait for `duration_s`, or until stopped."""
+        end_s = time.monotonic() + duration_s
+        while not self.is_stopped and is_readable(self._reader, end_s):
+            self.clear()
 
     def clear(self) -> None:
         """Discard pending wakeups."""
@@ -618,26 +839,22 @@ def _wait(sock: socket.socket, mask: int, deadline_s: float, waker: Waker, *, is
 
 
 def connect(
-    address: Address,
-    preferred: Sequence[SocketAddress],
-    lookup: Callable[[Address], Sequence[SocketAddress]],
-    silence_ns: int,
-    waker: Waker,
+    targets: Iterable[SocketAddress], silence_ns: int, waker: Waker, source: str | None
 ) -> socket.socket:
     """Return a connected non-blocking socket. Raises the last attempt's `OSError`, `_Closing` or `_Redial`.
 
-    Tries `preferred` first, so that members can connect during a DNS outage, and then `lookup(address)`. If
-    that is empty, resolves the name, which is the only step that the waker cannot interrupt.
+    `targets` may have to resolve a name, which is the only step that the waker cannot interrupt. `source` is
+    the IP address to connect from, if it matters.
     """
     last_error: OSError = OSError(errno.EHOSTUNREACH, "no address")
-    for family, sockaddr in candidates(address, preferred, lookup):
+    for family, sockaddr in targets:
         try:
             sock = socket.socket(family, socket.SOCK_STREAM)
         except OSError as error:  # the kernel lacks IPv6
             last_error = error
             continue
         try:
-            _configure(sock, silence_ns)
+            _configure(sock, silence_ns, source)
             _connect_one(sock, sockaddr, waker)
             return sock
         except OSError as error:
@@ -650,7 +867,7 @@ def connect(
 
 
 def _connect_while_stalled(
-    stalled: socket.socket, target: SocketAddress, silence_ns: int, waker: Waker
+    stalled: socket.socket, target: SocketAddress, silence_ns: int, waker: Waker, source: str | None
 ) -> socket.socket | None:
     """Return a socket connected to `target`, or None as soon as `stalled` recovers or closes.
 
@@ -665,7 +882,7 @@ def _connect_while_stalled(
                 next_attempt_s = time.monotonic() + max(_STALL_CHECK_S, info.rtt_us / 2e6)
                 if len(attempts) == _ATTEMPTS:
                     _reset(attempts.popleft())
-                if attempt := _start_attempt(target, silence_ns):
+                if attempt := _start_attempt(target, silence_ns, source):
                     attempts.append(attempt)
             poller = select.poll()
             poller.register(stalled, select.POLLIN)
@@ -689,7 +906,7 @@ def _connect_while_stalled(
             _reset(attempt)
 
 
-def _start_attempt(target: SocketAddress, silence_ns: int) -> socket.socket | None:
+def _start_attempt(target: SocketAddress, silence_ns: int, source: str | None) -> socket.socket | None:
     """Return a socket that is connecting to `target`, or None after a local error such as a missing route."""
     family, sockaddr = target
     try:
@@ -697,20 +914,16 @@ def _start_attempt(target: SocketAddress, silence_ns: int) -> socket.socket | No
     except OSError as error:
         _log.debug("cannot create a socket: %s", error)
         return None
-    _configure(sock, silence_ns)
-    if sock.connect_ex(sockaddr) in (0, errno.EINPROGRESS):
-        return sock
+    with contextlib.suppress(OSError):  # `source` is gone
+        _configure(sock, silence_ns, source)
+        if sock.connect_ex(sockaddr) in (0, errno.EINPROGRESS):
+            return sock
     sock.close()
     return None
 
 
-def _discard_on_close(sock: socket.socket) -> None:
-    """Make `close` discard unsent data and reset the connection, which the peer's listener does not log."""
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-
-
 def _reset(sock: socket.socket) -> None:
-    _discard_on_close(sock)
+    discard_on_close(sock)
     sock.close()
 
 
@@ -725,11 +938,13 @@ def _connect_one(sock: socket.socket, sockaddr: tuple[Any, ...], waker: Waker) -
     if sock.getsockname() == sock.getpeername():
         # TCP connects a socket to itself when its ephemeral port equals the target port. Reset the connection
         # so that it does not occupy the port that the peer needs.
-        _discard_on_close(sock)
+        discard_on_close(sock)
         raise OSError(errno.ECONNREFUSED, "connected to itself")
 
 
-def _configure(sock: socket.socket, silence_ns: int) -> None:
+def _configure(sock: socket.socket, silence_ns: int, source: str | None) -> None:
+    if source:
+        sock.bind((source, 0))
     sock.setblocking(False)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

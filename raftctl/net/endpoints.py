@@ -6,15 +6,22 @@ dialer, the supervisor and `after-stop` all work from those records, so that the
 
 from __future__ import annotations
 
+import logging
 import socket
+import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Callable
 
-from raftctl.storage.side_files import PeerRecord
-from raftctl.util.addresses import Address
+from raftctl.config.own_address import find_bind_problem
+from raftctl.config.schema import NodeConfig
+from raftctl.storage.side_files import PeerRecord, read_peers
+from raftctl.util.addresses import Address, is_in_subnet
+from raftctl.util.errors import RaftctlError
 
 # (address family, socket address)
 SocketAddress = tuple[int, tuple[Any, ...]]
+
+_log = logging.getLogger(__name__)
 
 
 def resolve(address: Address) -> list[SocketAddress]:
@@ -46,6 +53,34 @@ def candidates(
     yield from (sockaddr for sockaddr in found if sockaddr not in preferred)
 
 
+def discard_on_close(sock: socket.socket) -> None:
+    """Make `close` discard unsent data and reset the connection, which the peer's listener does not log."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
 def known_ips(peer: PeerRecord) -> tuple[str, ...]:
     """Return the IP addresses to which a notice for `peer` is sent."""
-    return tuple(peer["ip"])
+    # The second network's comes first, because the supervisor uses only a few.
+    return tuple(dict.fromkeys([*peer.get("second", ())[1:], *peer["ip"]]))
+
+
+def read_second_routes(node: NodeConfig) -> dict[str, tuple[str, str]]:
+    """Return this host's and each peer's last IP address on the second network, by the peer's address."""
+    try:
+        peers = read_peers(node.data_dir) if node.second_network else []
+    except RaftctlError as error:
+        _log.debug("using only the first network: %s", error)  # such as for a user who is not root
+        return {}
+    return {
+        peer["address"]: (peer["second"][0], peer["second"][1])
+        for peer in peers
+        if "second" in peer and all(is_in_subnet(ip, node.second_network) for ip in peer["second"])
+    }
+
+
+def has_second_address(node: NodeConfig) -> bool:
+    """Return True if this host still has the address on the second network at which its peers know it.
+
+    That tells a member that has lost the first network from a copy of its disk on another host.
+    """
+    return any(find_bind_problem(own) is None for own, _ in read_second_routes(node).values())

@@ -14,8 +14,20 @@ import time
 from collections import deque
 from typing import Any, Callable, NamedTuple
 
-from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
-from raftctl.cluster.hello import NOTICE, PEER, PING, RAFT, REFUSED, SUPERVISOR, Hello
+from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode, check_hello
+from raftctl.cluster.hello import (
+    NOTICE,
+    PEER,
+    PING,
+    RAFT,
+    REFUSED,
+    SECOND_ADDRESS,
+    SUPERVISOR,
+    Announcement,
+    Hello,
+)
+from raftctl.cluster.networks import Network
+from raftctl.cluster.records import decode_record
 from raftctl.net.acceptor import (
     CAP,
     PartialMessage,
@@ -25,7 +37,6 @@ from raftctl.net.acceptor import (
     set_kernel_timeout,
     shutdown,
 )
-from raftctl.net.frames import FrameReader
 from raftctl.net.handshake import (
     HANDSHAKE_S,
     AdmissionCheck,
@@ -38,9 +49,12 @@ from raftctl.net.handshake import (
     read_refusal,
 )
 from raftctl.net.log_limit import LogLimiter
-from raftctl.net.sockets import bind_new, bind_tcp, local_address, peer_listen_host
-from raftctl.util.addresses import abbreviate
+from raftctl.net.sockets import AddressMissing, bind_new, bind_tcp, local_address, peer_listen_host
+from raftctl.net.streams import Cursor, PeerStream
+from raftctl.util import clock
+from raftctl.util.addresses import abbreviate, is_wildcard
 from raftctl.util.errors import ProtocolError
+from raftctl.util.instants import Instant
 from raftctl.util.secret import Secret
 
 _RECEIVE_SIZE = 256 * 1024
@@ -48,6 +62,8 @@ _SUPERVISOR_KINDS = (RAFT, PING, NOTICE)
 # `wrong_keys` considers this many handshakes, up to this age. A refused node redials every second.
 _RECENT_HANDSHAKES = 16
 _RECENT_S = 3.0
+# How many instances `last_heard` remembers. Larger than any cluster.
+_HEARD_LIMIT = 64
 
 _log = logging.getLogger(__name__)
 
@@ -72,6 +88,9 @@ class PeerServer:
     PING and `post(frame)` for other frames; none of these may block for long. A connection idle for
     `silence_ns` is closed. `partial_messages` is shared by all listeners in the process. For `is_member`, see
     `peer_listen_host`. `name(address)` returns a peer's name for the log.
+
+    `announced(address, second_address)` passes on that field of a peer's hello, and each change of it. With
+    `has_second_address`, the constructor binds nothing instead of failing if `host` is not available yet.
     """
 
     def __init__(
@@ -91,17 +110,26 @@ class PeerServer:
         cap: int = CAP,
         partial_messages: PartialMessages | None = None,
         is_member: bool = False,
+        announced: Callable[[str, str | None], None] = lambda address, second_address: None,
+        has_second_address: bool = False,
     ) -> None:
         # Load OpenSSL now: by the time a peer connects, an upgrade may have replaced this program.
         new_session(secrets, is_server=True)
         self._host = host
         self._allow_remote = bool(secrets) or insecure
         bind_host, warning = peer_listen_host(host, is_member=is_member)
-        sockets = bind_tcp(bind_host, port, key="address", allow_remote=self._allow_remote)
+        try:
+            sockets = bind_tcp(bind_host, port, key="address", allow_remote=self._allow_remote)
+        except AddressMissing as problem:
+            if not has_second_address:
+                raise
+            sockets = []
+            warning = f"{problem}; using only the second network until it appears"
         if warning:
             _log.warning("%s", warning)
         self.addresses: tuple[tuple[str, int], ...] = tuple(map(local_address, sockets))
-        self.port = self.addresses[0][1]
+        self.port = self.addresses[0][1] if sockets else port
+        self._second: socket.socket | None = None
         self._own_hello = own_hello
         self._secrets = secrets
         self._check_peer = check_peer
@@ -109,10 +137,16 @@ class PeerServer:
         self._accepted = accepted
         self._name = name
         self._pinged = pinged
+        self._announced = announced
         self._silence_ns = silence_ns
         self._log_limiter = LogLimiter(_log)
         # The established connections, keyed by `id()` of the peer's hello.
         self._established: dict[int, tuple[socket.socket, Established]] = {}
+        # The streams that have a connection, keyed by `id()` of their hello. The lock covers their `sockets`.
+        self._streams: dict[int, PeerStream] = {}
+        self._streams_lock = threading.Lock()
+        # Only for the instances that have "secondNetwork", since others do not ping often enough.
+        self._heard: dict[str, dict[Network, Instant]] = {}
         # Monotonic time, IP address, and why its secret was refused or "" if it was accepted.
         self._handshakes: deque[tuple[float, str, str]] = deque(maxlen=_RECENT_HANDSHAKES)
         self._partial_messages = partial_messages or PartialMessages()
@@ -129,6 +163,22 @@ class PeerServer:
             self._servers.add(sock)
             _log.info("%s now resolves to %s; listening on that address too", self._host, address[0])
             self.addresses += (address,)
+
+    def listen_on_second(self, ip: str) -> None:
+        """Listen at `ip` on the second network, or nowhere for "". Raises `UsageError`; one thread only."""
+        if self._second and local_address(self._second)[0] != ip:
+            self._servers.remove(self._second)
+            self._second = None
+        is_bound = any(
+            host == ip or (is_wildcard(host) and (":" in host) == (":" in ip)) for host, _ in self.addresses
+        )
+        if ip and not (self._second or is_bound):
+            (self._second,) = bind_tcp(ip, self.port, key="secondNetwork", allow_remote=self._allow_remote)
+            self._servers.add(self._second)
+
+    def last_heard(self, instance: str, network: Network) -> Instant | None:
+        """See `Ports.last_heard`. Thread-safe."""
+        return self._heard.get(instance, {}).get(network)
 
     def set_secrets(self, secrets: tuple[Secret, ...]) -> None:
         """Accept only `secrets` and close connections that used any other. Thread-safe.
@@ -164,9 +214,9 @@ class PeerServer:
         self._log_limiter.problem(
             peer, str(error), f"closed the connection from {self._name(peer)} at {frame.host}: {error}"
         )
-        sock, _ = self._established.pop(id(frame.hello), (None, None))
-        if sock:
-            shutdown(sock, socket.SHUT_RDWR)
+        stream = self._streams.get(id(frame.hello))
+        if stream:
+            stream.close()
 
     def _refuse(self, sock: socket.socket) -> None:
         count = len(self._servers.connections)
@@ -175,29 +225,25 @@ class PeerServer:
     def _serve(self, sock: socket.socket, address: Any) -> None:
         peer = format_client(address)
         try:
-            established = self._handshake(sock)
-            self._handshakes.append((time.monotonic(), address[0], ""))
-            hello = established.theirs
-            threading.current_thread().name = f"in-{hello.address.partition('//')[2]}"
-            peer = self._name(hello.address)
-            self._established[id(hello)] = sock, established
-            try:
-                # After the line above, so that either this check or `set_secrets` sees the removal.
+            with contextlib.ExitStack() as cleanup:
+                established, cursor = self._handshake(sock, cleanup)
+                self._handshakes.append((time.monotonic(), address[0], ""))
+                hello = established.theirs
+                threading.current_thread().name = f"in-{hello.address.partition('//')[2]}"
+                peer = self._name(hello.address)
+                self._established[id(hello)] = sock, established
+                cleanup.callback(self._established.pop, id(hello))
+                # After the lines above, so that either this check or `set_secrets` sees the removal.
                 if established.is_revoked(self._secrets):
                     raise ProtocolError("its key was removed from the secret file during the handshake")
-                if hello.role == PEER:
+                if cursor is None:
+                    return  # the stream has ended, as the peer will notice
+                if hello.role == PEER and not hello.joins:
+                    self._note_second_address(hello, hello.second_address)
                     self._accepted(hello)
                 partial = PartialMessage(self._partial_messages, sock, is_authenticated=bool(self._secrets))
-                with contextlib.closing(partial):
-                    self._read(
-                        sock,
-                        address[0],
-                        established,
-                        partial,
-                        lambda: self._log_limiter.recovered(address[0], f"accepted {peer} again"),
-                    )
-            finally:
-                self._established.pop(id(hello), None)
+                cleanup.callback(partial.close)
+                self._read(sock, address[0], established, cursor, partial)
         except Refused as refusal:
             if refusal.code is PeerRefusalCode.SECRET:
                 self._handshakes.append((time.monotonic(), address[0], refusal.message))
@@ -205,49 +251,94 @@ class PeerServer:
         except ProtocolError as error:
             self._log_limiter.problem(address[0], str(error), f"closed the connection from {peer}: {error}")
 
-    def _handshake(self, sock: socket.socket) -> Established:
+    def _handshake(
+        self, sock: socket.socket, cleanup: contextlib.ExitStack
+    ) -> tuple[Established, Cursor | None]:
+        cursor = None
+
         def check_peer(own: Hello, theirs: Hello) -> PeerRefusal | None:
-            refusal = self._check_peer(own, theirs)
+            nonlocal cursor
+            # A hello that joins may be older than the frames on its stream, which would look like a rollback.
+            refusal = (check_hello if theirs.joins else self._check_peer)(own, theirs)
             if refusal is None:
-                # Before the reply is sent: a peer that has seen it must not be evicted.
+                # Before the reply is sent: a peer that has seen it must not be evicted, and may join.
                 self._servers.connections.trust(sock, is_authenticated=bool(self._secrets))
+                if stream := self._enter_stream(sock, theirs):
+                    cleanup.callback(self._leave_stream, sock, stream)
+                    cursor = Cursor(stream, joins=bool(theirs.joins))
             return refusal
 
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         handshake = Handshake(False, self._own_hello("", 0), self._secrets, check_peer)
         try:
-            return complete(sock, handshake, time.monotonic() + HANDSHAKE_S)
+            established = complete(sock, handshake, time.monotonic() + HANDSHAKE_S)
         except socket.timeout:
             raise ProtocolError(f"handshake timed out after {HANDSHAKE_S:.0f} s") from None
+        return established, cursor
+
+    def _enter_stream(self, sock: socket.socket, hello: Hello) -> PeerStream | None:
+        """Return the stream that a connection opens or joins, or None if there is no such stream."""
+        wanted = PEER, hello.instance, hello.start_id, hello.joins
+        with self._streams_lock:
+            if not hello.joins:
+                self._streams[id(hello)] = PeerStream(hello)
+            for stream in self._streams.values():
+                first = stream.hello
+                if first is hello or (first.role, first.instance, first.start_id, first.generation) == wanted:
+                    stream.sockets.append(sock)
+                    return stream
+        return None
+
+    def _leave_stream(self, sock: socket.socket, stream: PeerStream) -> None:
+        with self._streams_lock:
+            stream.sockets.remove(sock)
+            if not stream.sockets:
+                del self._streams[id(stream.hello)]
+
+    def _note_second_address(self, hello: Hello, second_address: str | None) -> None:
+        with self._streams_lock:
+            heard = self._heard.pop(hello.instance, {})
+            if second_address is not None:
+                self._heard[hello.instance] = heard
+            if len(self._heard) > _HEARD_LIMIT:
+                del self._heard[next(iter(self._heard))]
+        self._announced(hello.address, second_address)
 
     def _read(
         self,
         sock: socket.socket,
         host: str,
         established: Established,
+        cursor: Cursor,
         partial: PartialMessage,
-        log_recovery: Callable[[], None],
     ) -> None:
-        """Deliver frames until the connection closes.
-
-        `log_recovery` waits for the first frame, which may turn out to be the peer's refusal.
-        """
+        """Deliver frames until the connection closes."""
         # SO_RCVTIMEO makes a read one system call; Python's timeout would add a poll before each.
         sock.settimeout(None)
         set_kernel_timeout(sock, socket.SO_RCVTIMEO, self._silence_ns)
-        hello = established.theirs
+        stream = cursor.stream
+        hello = stream.hello
+        network = Network.SECOND if established.theirs.on_second else Network.FIRST
         decrypt = established.session.decrypt
-        frames = FrameReader()
         buffer = memoryview(bytearray(_RECEIVE_SIZE))
         is_first = True
+
+        def deliver(kind: int, body: bytes) -> None:
+            nonlocal is_first
+            self._deliver(hello, kind, body, host)
+            if is_first:  # not before, because the first frame may be the peer's refusal
+                is_first = False
+                self._log_limiter.recovered(host, f"accepted {self._name(hello.address)} again")
+
         while True:
             try:
                 count = sock.recv_into(buffer)
             except BlockingIOError:
-                _log.info("%s timed out; closing its connection", self._name(hello.address))
+                where = f" on the {network.value} network" if len(stream.sockets) > 1 else ""
+                _log.info("%s timed out%s; closing its connection", self._name(hello.address), where)
                 return
-            if id(hello) not in self._established:
-                return  # `close_connection` was called, and the kernel still had data
+            if stream.is_closed:
+                return  # the kernel still had data
             if established.is_revoked(self._secrets):
                 _log.info(
                     "closing the connection from %s: its key was removed from the secret file",
@@ -256,19 +347,21 @@ class PeerServer:
                 return
             if not count:
                 partial.check()
-                frames.end()
+                if len(stream.sockets) == 1:
+                    stream.frames.end()
                 return
-            for kind, body in frames.receive(decrypt(buffer[:count])):
-                self._deliver(hello, kind, body, host)
-                if is_first:
-                    is_first = False
-                    log_recovery()
-            partial.count(frames.buffered)
+            if self._heard and hello.role == PEER:
+                self._heard.get(hello.instance, {})[network] = clock.now()
+            if not cursor.receive(decrypt(buffer[:count]), deliver):
+                return
+            partial.count(stream.frames.buffered)
 
     def _deliver(self, hello: Hello, kind: int, body: bytes, host: str) -> None:
         if hello.role == SUPERVISOR and kind not in _SUPERVISOR_KINDS:
             raise ProtocolError(f"unexpected frame kind {kind} from a supervisor")
-        if kind >= RAFT:
+        if kind == SECOND_ADDRESS:
+            self._note_second_address(hello, decode_record(Announcement, body).second_address)
+        elif kind >= RAFT:
             self._post(FrameIn(hello, kind, body, host))
         elif kind == PING:
             self._pinged(hello)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import queue
 import socket
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from raftctl.cluster.hello import SUPERVISOR, VERSION, Hello
 from raftctl.net.dialer import DialFailure, classify, describe
-from raftctl.net.endpoints import SocketAddress, candidates
+from raftctl.net.endpoints import SocketAddress, candidates, socket_addresses
 from raftctl.net.handshake import Handshake, complete
 from raftctl.util import clock
 from raftctl.util.addresses import Address
@@ -31,12 +33,17 @@ class ProbeResult(NamedTuple):
 
 
 def probe(
-    addresses: Sequence[Address], own: Address, secrets: tuple[Secret, ...], timeout_s: float
+    addresses: Sequence[Address],
+    own: Address,
+    secrets: tuple[Secret, ...],
+    timeout_s: float,
+    second: Mapping[str, tuple[str, str]] | None = None,
 ) -> dict[str, ProbeResult]:
     """Probe all addresses in parallel, blocking for at most `timeout_s`, including DNS lookups.
 
     `own` is the address sent in our hello. The probe identifies itself as a supervisor, so that peers do not
-    record it as a returning member (P7).
+    record it as a returning member (P7). `second` is from `read_second_routes`; a member's hello on either
+    network is enough.
     """
     hello = Hello(
         version=VERSION,
@@ -50,27 +57,38 @@ def probe(
     )
     deadline_s = time.monotonic() + timeout_s
     found = {str(address): ProbeResult(None, "no response") for address in addresses}
-    faults: list[BaseException] = []
+    results: queue.SimpleQueue[tuple[str, bool, ProbeResult | BaseException]] = queue.SimpleQueue()
 
-    def worker(address: Address) -> None:
+    def worker(address: Address, ip: str) -> None:
+        targets = socket_addresses([ip], address.port) if ip else candidates(address)
         try:
-            found[str(address)] = _probe_one(address, hello, secrets, deadline_s)
+            results.put((str(address), bool(ip), _probe_one(targets, hello, secrets, deadline_s)))
         except BaseException as fault:  # noqa: BLE001 - raised below; a bug must not look like a silent host
-            faults.append(fault)
+            results.put((str(address), bool(ip), fault))
 
-    threads = [threading.Thread(target=worker, args=(address,), daemon=True) for address in addresses]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(max(deadline_s + _GRACE_S - time.monotonic(), 0))  # a DNS lookup may hang
-    if faults:
-        raise faults[0]
-    return dict(found)
+    pending = []
+    for address in addresses:
+        for ip in ("", *(second or {}).get(str(address), ())[1:]):
+            pending.append(str(address))
+            threading.Thread(target=worker, args=(address, ip), daemon=True).start()
+    with contextlib.suppress(queue.Empty):  # a DNS lookup may hang
+        while any(found[name].hello is None for name in pending):
+            name, is_second, result = results.get(timeout=max(deadline_s + _GRACE_S - time.monotonic(), 0))
+            pending.remove(name)
+            if isinstance(result, BaseException):
+                raise result
+            # Another host may have the member's second address by now.
+            counts = not is_second or (result.hello is not None and result.hello.address == name)
+            if counts and found[name].hello is None:
+                found[name] = result
+    return found
 
 
-def _probe_one(address: Address, own: Hello, secrets: tuple[Secret, ...], deadline_s: float) -> ProbeResult:
+def _probe_one(
+    targets: Iterable[SocketAddress], own: Hello, secrets: tuple[Secret, ...], deadline_s: float
+) -> ProbeResult:
     try:
-        sock = _connect(candidates(address), deadline_s)
+        sock = _connect(targets, deadline_s)
     except OSError as error:
         return ProbeResult(None, describe(error), failure=classify(error))
     with sock:

@@ -16,6 +16,7 @@ from raftctl.config import installed_unit
 from raftctl.config.pending import AddedItems
 from raftctl.config.reloading import compare, update
 from raftctl.config.schema import NodeConfig
+from raftctl.net.endpoints import read_second_routes
 from raftctl.net.probe import probe
 from raftctl.preflight import rules
 from raftctl.preflight.rules import Defect, DefectKind
@@ -91,7 +92,9 @@ def has_cluster_run(node: NodeConfig) -> bool:
     """
     has_run = has_host_run(node)
     others = [each for each in (*node.cluster_nodes, node.join) if each and each != node.address]
-    results = probe([*others, *[node.address] * has_run], node.address, node.secrets, _PROBE_S)
+    results = probe(
+        [*others, *[node.address] * has_run], node.address, node.secrets, _PROBE_S, read_second_routes(node)
+    )
     if has_run and results[str(node.address)].hello is None:
         return True
     if any(result.is_up and not result.hello for result in results.values()):

@@ -15,6 +15,7 @@ from raftctl.config import installed_unit, locate
 from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.reloading import compare
 from raftctl.config.schema import NodeConfig
+from raftctl.net.endpoints import read_second_routes
 from raftctl.net.probe import probe
 from raftctl.preflight import hazards, order_check, rules
 from raftctl.preflight.rules import Defect, DefectKind
@@ -110,7 +111,7 @@ def _why_quorum_is_lost(node: EditedNode, together: Sequence[NodeConfig]) -> str
         return ""
     local = {str(each.address): each.secrets for each in together}
     remote = [parse(voter) for voter in node.voters if voter not in local]
-    results = probe(remote, node.config.address, secrets, _PROBE_S)
+    results = probe(remote, node.config.address, secrets, _PROBE_S, read_second_routes(node.config))
     reached = [address for address, result in results.items() if result.hello]
     reached += [address for address, keys in local.items() if secrets[0] in keys and keys[0] in secrets]
     if is_quorum(reached, node.voters):

@@ -19,6 +19,7 @@ from typing import Any, Callable
 
 from raftctl import ipc
 from raftctl.cluster.consistency import Digest
+from raftctl.cluster.networks import Network
 from raftctl.cluster.node import Node
 from raftctl.cluster.ports import Identity
 from raftctl.cluster.requests import NodeRequest, NodeResponse, RemoteAction
@@ -310,6 +311,7 @@ class NodePorts:
         quorum: Quorum,
         run_remote_action: Callable[[NodeRequest, RemoteAction], None],
         disconnect: Callable[[], None],
+        last_heard: Callable[[str, Network], Instant | None],
     ) -> None:
         self.submit = writer.submit
         self.respond = handlers.deliver
@@ -322,6 +324,7 @@ class NodePorts:
         self.dial = dialer.set_targets
         self.run_remote_action = run_remote_action
         self.disconnect = disconnect
+        self.last_heard = last_heard
         self.unix_time = time.time
         self._identity = identity
         self._data_dir = directory.path

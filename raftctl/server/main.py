@@ -25,6 +25,7 @@ from raftctl.cluster.bootstrap_status import Waiting, WaitingFor
 from raftctl.cluster.hello import PEER, VERSION, Hello
 from raftctl.cluster.leadership import RESIGN_NS
 from raftctl.cluster.merge import advertised
+from raftctl.cluster.networks import Network
 from raftctl.cluster.node import Node
 from raftctl.cluster.ports import Identity, NodeSettings, Ports
 from raftctl.config.loader import load, pick
@@ -40,6 +41,7 @@ from raftctl.failover.replication import DatabaseReport
 from raftctl.lease_state import LeaseState
 from raftctl.net.acceptor import PartialMessages
 from raftctl.net.dialer import JOINING_BACKOFF_S, MAX_BACKOFF_S, SILENT_ELECTIONS, Dialer
+from raftctl.net.endpoints import has_second_address
 from raftctl.net.listener import FrameIn, PeerServer
 from raftctl.net.log_limit import LogLimiter
 from raftctl.net.sockets import RETRY_S, AddressUnavailable
@@ -64,6 +66,7 @@ from raftctl.server.peer_calls import STATUS, RemoteActions
 from raftctl.server.quorum_watch import Contacts, Quorum
 from raftctl.server.resolver import PeerAddresses
 from raftctl.server.restart_lock import RestartLockReleaser
+from raftctl.server.second_network import SecondNetwork
 from raftctl.server.snapshotter import Snapshotter
 from raftctl.server.startup import Data, open_data
 from raftctl.server.status import ReplyBuilder
@@ -328,6 +331,7 @@ class RunningNode:
             max_backoff_s=lambda: JOINING_BACKOFF_S if self._handle.latest.fresh else MAX_BACKOFF_S,
             name=self._handle.name,
         )
+        self._second_network = SecondNetwork(config, self._dialer, self._peer_addresses)
 
     def _build_storage(self, data: Data) -> None:
         self._disk_watch = DiskWatch(
@@ -408,6 +412,7 @@ class RunningNode:
             quorum=quorum,
             run_remote_action=remote.execute,
             disconnect=self._disconnect,
+            last_heard=self._last_heard,
         )
 
     def _bind_peers(self) -> PeerServer:
@@ -426,6 +431,13 @@ class RunningNode:
             name=self._handle.name,
             partial_messages=self._partial_messages,
             is_member=bool(self._loaded.cluster_id),
+            announced=self._second_network.note,
+            has_second_address=has_second_address(config),
+        )
+
+    def _last_heard(self, instance: str, network: Network) -> Instant | None:
+        return (
+            self._peers.last_heard(instance, network) if self._peers and self._config.second_network else None
         )
 
     def _close_connection(self, frame: FrameIn, error: errors.ProtocolError) -> None:
@@ -475,6 +487,7 @@ class RunningNode:
             heartbeat_ns=config.heartbeat_ns,
             release=__version__,
             answers_copies=True,
+            second_address=self._dialer.second_address,
             cluster_state=status.cluster_state,
             key_count=status.key_count,
             level=status.level,
@@ -521,6 +534,7 @@ class RunningNode:
             # READY, so that `start` is the first hook to run.
             self._on_node_thread(lambda node, now: self._loop.first_tick())
             self._peers.start()
+            self._second_network.start(self._peers)
             _tune_gc()
             self._supervisor.send_ready()
             self._loop.start()
@@ -648,6 +662,7 @@ class RunningNode:
 
     def _close(self) -> None:
         self._listeners.close(CLOSE_S)
+        self._second_network.close()
         self._dialer.close(CLOSE_S)
         self._peer_addresses.close()
         if self._peers:
@@ -784,6 +799,7 @@ class RunningNode:
         self._inbox.post(
             NodeCall(lambda node, now: node.leadership.set_fence_timeout(config.fence_timeout_ns))
         )
+        self._second_network.reload(config)
         self._dialer.set_secrets(config.secrets)
         if self._peers:
             self._peers.set_secrets(config.secrets)
@@ -792,6 +808,7 @@ class RunningNode:
         if members:
             remove_join_target(self._config.data_dir)  # the node is admitted, and its log lists the members
         self._peer_addresses.set_members(members)
+        self._second_network.set_members(members)
 
     def _leave_for(self, join: AcceptedJoin) -> None:
         """Shut down after being admitted by another cluster. The node restarts as a member of it."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import socket
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Callable
 
 from raftctl import ipc
@@ -54,6 +54,12 @@ class PeerAddresses:
         }
         self._names = {address: endpoint.get("name", "") for address, endpoint in self._known.items()}
         self._names_lock = threading.Lock()
+        # Address → this host's and the peer's IP address on the second network.
+        self.second: Mapping[str, tuple[str, str]] = {
+            address: (peer["second"][0], peer["second"][1])
+            for address, peer in self._known.items()
+            if "second" in peer
+        }
         self._log_limiter = LogLimiter(_log)
         self._changed = threading.Event()
         self._others: tuple[str, ...] = ()
@@ -76,6 +82,12 @@ class PeerAddresses:
                 self._names = {known: self._names[known] for known in self._others if known in self._names}
             self._names[address] = name
         self._changed.set()
+
+    def set_second(self, second: Mapping[str, tuple[str, str]]) -> None:
+        """Replace `second`, to be saved and reported too. Any thread; no disk access."""
+        if second != self.second:
+            self.second = second
+            self._changed.set()
 
     def cached_addresses(self, address: Address) -> list[SocketAddress]:
         """Return the peer's socket addresses from the last lookup, and trigger a new lookup.
@@ -101,7 +113,7 @@ class PeerAddresses:
             self._cache = {address: cached for address, cached in self._cache.items() if address in others}
             # A member whose name does not resolve keeps its last address.
             results = [self._resolve(address, records.get(address)) for address in others]
-            endpoints = [endpoint for endpoint in results if endpoint]
+            endpoints = [endpoint for endpoint in map(self._add_second, others, results) if endpoint]
             records = {endpoint["address"]: endpoint for endpoint in endpoints}
             report = tuple(
                 ipc.PeerEndpoint(peer["address"], known_ips(peer), peer["port"], self._name(peer["address"]))
@@ -116,6 +128,15 @@ class PeerAddresses:
             if not self._closed:
                 self._resolve_own()
             self._changed.wait(REFRESH_S)
+
+    def _add_second(self, address: str, peer: PeerRecord | None) -> PeerRecord | None:
+        plain: PeerRecord = {
+            "address": address,
+            "ip": peer["ip"] if peer else [],
+            "port": parse(address).port,
+        }
+        second = self.second.get(address)
+        return {**plain, "second": list(second)} if second else peer and plain
 
     def _name(self, address: str) -> str:
         return member_name(address, {one: self._names.get(one, "") for one in (self._own, *self._others)})

@@ -113,6 +113,7 @@ class PeerRecord(_PeerAddresses, total=False):
     """An entry of `peers`: another member's address, its resolved IP addresses and, if known, its name."""
 
     name: str
+    second: list[str]  # this host's IP address on the second network, and then the member's
 
 
 def write_peers(data_dir: str, endpoints: list[PeerRecord], files: Files = SYSTEM) -> None:
@@ -143,7 +144,9 @@ def _is_endpoint(item: object) -> bool:
         and type(item.get("port")) is int
         and type(item.get("name", "")) is str
         and isinstance(item.get("ip"), list)
-        and all(type(ip) is str for ip in item["ip"])
+        and isinstance(second := item.get("second", ["", ""]), list)
+        and len(second) == 2
+        and all(type(ip) is str for ip in (*item["ip"], *second))
     )
 
 

@@ -20,7 +20,7 @@ from raftctl.cluster.hello import NOTICE, RAFT, SUPERVISOR, VERSION, Hello
 from raftctl.config.schema import NodeConfig
 from raftctl.ipc import PeerEndpoint
 from raftctl.net import frames
-from raftctl.net.endpoints import socket_addresses
+from raftctl.net.endpoints import discard_on_close, socket_addresses
 from raftctl.net.handshake import Handshake, advance, send_short
 from raftctl.raft.messages import Release
 from raftctl.raft.wire_format import encode_message
@@ -126,7 +126,12 @@ class Delivery:
             problem = ""
         except (OSError, ProtocolError) as error:
             problem = getattr(error, "strerror", None) or str(error)
+        # A peer may have several IP addresses. One delivery is enough, so a dead network delays nothing.
+        address = self._open[sock]
         self._close(sock, problem)
+        for other in [each for each, peer in self._open.items() if peer == address and not problem]:
+            discard_on_close(other)
+            self._close(other, "")
         if not self._open:
             self.finish()
 
@@ -134,7 +139,6 @@ class Delivery:
         self._loop.forget(sock)
         sock.close()
         address = self._open.pop(sock)
-        # A peer may have several IP addresses; one delivery is enough.
         self._results[address] = self._results[address] and problem
 
     def finish(self) -> None:

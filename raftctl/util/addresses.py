@@ -134,6 +134,23 @@ def packed(host: str) -> bytes | None:
         return None
 
 
+def is_in_subnet(ip: str, subnet: str | None) -> bool:
+    """Return True if `ip` is an IP address in `subnet`.
+
+    >>> [is_in_subnet(ip, "10.9.0.0/23") for ip in ("10.9.1.7", "10.9.2.7", "10.9.7", "::1", "h1")]
+    [True, False, False, False, False]
+    """
+    if subnet is None:
+        return False
+    network, _, prefix = subnet.partition("/")
+    family = socket.AF_INET6 if ":" in network else socket.AF_INET
+    try:
+        one, other = (socket.inet_pton(family, text) for text in (ip, network))
+    except (OSError, ValueError):
+        return False
+    return not (int.from_bytes(one, "big") ^ int.from_bytes(other, "big")) >> (8 * len(one) - int(prefix))
+
+
 def is_wildcard(host: str) -> bool:
     """Return True if binding to `host` listens on all addresses."""
     literal = packed(host)

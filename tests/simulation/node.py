@@ -377,6 +377,9 @@ class Process(Ports):
         }.get(request.kind, self.world.clients)
         requester.on_response(self, request.token, response)
 
+    def last_heard(self, instance: str, network: object) -> None:
+        return None
+
     def unix_time(self) -> float:
         return self.now.boot / 1e9
 

@@ -245,6 +245,9 @@ class Host(Ports):
     def run_remote_action(self, request: NodeRequest, action: Any) -> None:
         self.on_remote_action(request, action)  # set by the tests that need it
 
+    def last_heard(self, instance: str, network: object) -> None:
+        return None
+
     def unix_time(self) -> float:
         return self.world.instant.boot / 1e9
 

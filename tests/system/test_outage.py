@@ -43,7 +43,7 @@ def test_connection_is_replaced_when_the_outage_ends(cut, heal):
             server.start()
             dialer.set_targets([address])
             events.wait_kind(ConnectionUp)
-            old = dialer._connections[address].sock
+            old = dialer._peers[address].sock
 
             def has_backed_off():
                 dialer.send(address, RAFT, b"lost")

@@ -448,7 +448,7 @@ def test_connection_to_a_peer_that_does_not_read_is_kept():
         up = events.wait_kind(ConnectionUp)
         for _ in range(8):
             outbound.send(peer.address, RAFT, bytes(1 << 20))
-        sender = outbound._connections[peer.address].sock
+        sender = outbound._peers[peer.address].sock
 
         def has_backed_off():
             outbound.send(peer.address, PING, b"")
@@ -551,7 +551,7 @@ def test_socket_options_bound_timeouts_and_buffers(monkeypatch):
     seen = []
     configure = dialer._configure
     monkeypatch.setattr(
-        dialer, "_configure", lambda sock, silence: (configure(sock, silence), seen.append(sock))[0]
+        dialer, "_configure", lambda sock, *more: (configure(sock, *more), seen.append(sock))[0]
     )
     with Acceptor() as peer, dialing(peer.address, silence_ns=2_000_000_000) as (_, events):
         peer_sock = peer.accept_peer()[0]

@@ -31,6 +31,7 @@ from support.status_cluster import StatusProbe, roles
 from raftctl import actions
 from raftctl.client import CommandClient, transport
 from raftctl.net import dialer, sockets
+from raftctl.net.endpoints import candidates
 from raftctl.net.handshake import Handshake
 from raftctl.net.listener import PeerServer
 from raftctl.net.protocol import CommandError
@@ -162,7 +163,7 @@ def test_host_without_ipv6_tries_the_next_address(monkeypatch):
             ],
         )
         monkeypatch.setattr(dialer.socket, "socket", NoIpv6)
-        dialer.connect(parse(f"tcp://h:{port}"), (), lambda _: (), 10**9, dialer.Waker()).close()
+        dialer.connect(candidates(parse(f"tcp://h:{port}")), 10**9, dialer.Waker(), None).close()
 
 
 def test_peer_with_shorter_timeouts_stays_connected():

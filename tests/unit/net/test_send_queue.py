@@ -7,7 +7,7 @@ from support.fake_network import SECRET, admit, feed, hello, run_handshake
 
 from raftctl.net.frames import MESSAGE_LIMIT, PART_SIZE, Frame, FrameReader
 from raftctl.net.handshake import Handshake
-from raftctl.net.send_queue import SendQueue
+from raftctl.net.send_queue import Outlet, SendQueue
 from raftctl.util.errors import InvariantError
 
 BULK = 16
@@ -22,7 +22,7 @@ class Wire:
         self.largest = 0
         self.error = None
         self.wakes = 0
-        self.queue = SendQueue(self._wake, limit)
+        self.queue = SendQueue(limit)
         self.connect()
 
     def connect(self):
@@ -32,7 +32,8 @@ class Wire:
         self._reader = FrameReader()
         self._decrypt = accepted.session.decrypt
         self._taken = b""
-        self.queue.attach(self._write, dialed.session.encrypt)
+        self.outlet = Outlet(self._write, dialed.session.encrypt, self._wake)
+        self.queue.attach(self.outlet)
 
     def _wake(self):
         self.wakes += 1
@@ -59,7 +60,7 @@ class Wire:
         found = []
         while self.queue.has_backlog:
             self.room += step
-            self.queue.flush()
+            self.queue.flush(self.outlet)
             found += self.received()
         return found
 
@@ -73,7 +74,7 @@ def test_frame_is_sent_immediately_if_the_queue_is_empty():
 
 def test_nothing_is_queued_while_disconnected():
     wire = Wire()
-    wire.queue.detach()
+    wire.queue.detach(wire.outlet)
     assert not wire.queue.put(BULK, b"body")
     assert not wire.queue.has_backlog
 
@@ -180,7 +181,7 @@ def test_reconnect_resets_the_queue_and_the_session():
     wire = Wire(room=5)
     for body in (b"a", b"b"):
         wire.queue.put(BULK, body)
-    wire.queue.detach()
+    wire.queue.detach(wire.outlet)
     wire.room = 1000
     wire.connect()
     assert not wire.queue.has_backlog
@@ -193,7 +194,7 @@ def test_write_error_rejects_further_frames_and_wakes_the_thread():
     wire.error = BrokenPipeError()
     assert not wire.queue.put(BULK, b"a")
     assert wire.wakes == 1
-    assert wire.queue.broken is wire.error
+    assert wire.outlet.broken is wire.error
     assert not wire.queue.put(BULK, b"b")
     wire.error = None
     wire.connect()
@@ -204,8 +205,8 @@ def test_write_error_stops_the_flush():
     wire = Wire()
     wire.queue.put(BULK, b"a")
     wire.error = ConnectionResetError()
-    wire.queue.flush()
-    assert wire.queue.broken is wire.error
+    wire.queue.flush(wire.outlet)
+    assert wire.outlet.broken is wire.error
 
 
 def test_oversized_message_violates_an_invariant():
@@ -219,9 +220,9 @@ def test_small_frames_are_coalesced():
         wire.queue.put(BULK, b"%d" % number)
     writes = []
     write = wire._write
-    wire.queue._write = lambda data: writes.append(len(data)) or write(data)
+    wire.outlet._write = lambda data: writes.append(len(data)) or write(data)
     wire.room = 1 << 20
-    assert wire.queue.flush()
+    assert wire.queue.flush(wire.outlet)
     # One write for the frame that hit the full socket, and one for all the others.
     assert len(writes) == 2
     assert len(wire.received()) == 100

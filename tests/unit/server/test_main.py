@@ -262,6 +262,7 @@ def reload(node, message):
         config=node, set_secrets=calls.append, switch=lambda *arguments: calls.append(arguments)
     )
     parts = dict.fromkeys(("_logs", "_report", "_handle", "_dialer", "_peers"), part)
+    parts["_second_network"] = SimpleNamespace(reload=lambda config: None)
     (received,) = ipc.MessageReader(ipc.TO_NODE).receive(ipc.encode(message))
     RunningNode._reload(
         SimpleNamespace(_config=node, _inbox=SimpleNamespace(post=lambda call: None), **parts), received

@@ -99,6 +99,14 @@ def test_one_reachable_ip_per_peer_is_enough(loop):
     assert peer.join().frames == [(hello.RAFT, RELEASE)]
 
 
+def test_a_silent_network_does_not_delay_the_end_of_a_delivery(loop):
+    peer = Peer("tcp://h2:8089")
+    endpoint = peer.endpoint("127.0.0.2", "127.0.0.1")
+    with socket.create_server(("127.0.0.2", endpoint.port)):
+        assert deliver(loop, [endpoint]) == {"tcp://h2:8089": ""}
+    assert peer.join().frames == [(hello.RAFT, RELEASE)]
+
+
 @pytest.mark.parametrize("secrets", [(KEY_B,), (KEY_B, KEY_A), ()])
 def test_p8_peer_with_a_different_secret_receives_nothing(loop, secrets):
     peer = Peer("tcp://h2:8089", secrets)

@@ -44,7 +44,7 @@ class Host:
         self.calls = []
         self.members = {}  # address → the state in its hello; the others do not answer
 
-    def probe(self, addresses, own, secrets, timeout_s):
+    def probe(self, addresses, own, secrets, timeout_s, second):
         hellos = {
             address: Hello(VERSION, PEER, "", address, "", "", 1, "", cluster_state=state)
             for address, state in self.members.items()
