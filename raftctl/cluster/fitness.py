@@ -34,7 +34,9 @@ class PromotionContext(NamedTuple):
     """The state of the takeover.
 
     `is_holding`: this host has, or has proposed, a takeover record that is in use. `is_authoritative`: it
-    is the leader, with its lease and its no-op. `is_willing`: as in `PositionFrame`.
+    is the leader, with its lease and its no-op. `is_willing`: as in `PositionFrame`. `is_stranded`: this
+    host has lost both a VIP's network and the first network, over which the replicas follow. None of them can
+    catch up, so its stop is a failover (P5.8).
     """
 
     record: Record
@@ -43,6 +45,7 @@ class PromotionContext(NamedTuple):
     is_holding: bool = False
     is_authoritative: bool = False
     is_willing: bool = False
+    is_stranded: bool = False
 
 
 class Fitness:

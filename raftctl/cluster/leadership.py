@@ -14,6 +14,7 @@ from raftctl.cluster.fitness import PromotionContext
 from raftctl.cluster.follower_runs import SharedFollowerRuns
 from raftctl.cluster.maintenance import PauseContext, Pauses
 from raftctl.cluster.promotion import Promotions
+from raftctl.cluster.reach import Reach
 from raftctl.cluster.requests import ClientRequests, NodeRequest, NodeRequestHandler, NodeResponse, refuse
 from raftctl.cluster.switchover import Switchovers
 from raftctl.cluster.takeover import BEFORE_GATE, NO_RECORD, LeaderView, Takeover, TakeoverPlan
@@ -77,6 +78,7 @@ class LeaderRole:
         pauses: Pauses,
         confirmations: FenceConfirmations,
         promotions: Promotions,
+        reach: Reach,
         delay: int,
         report: Callable[[View | None, bytes], None],
         needs_proof: bool = False,
@@ -96,6 +98,7 @@ class LeaderRole:
         self._report = report
         self._pauses = pauses
         self._promotions = promotions
+        self._reach = reach
         self._takeover = Takeover(own, delay, self._name, needs_proof=needs_proof, last_ack=core.last_ack)
         self.follower_runs = SharedFollowerRuns(core, applier, requests)
         self._resign_by: Instant | None = None
@@ -212,6 +215,12 @@ class LeaderRole:
         rating = self._rate()
         if rating.may_lead and (objection := self._promotions.fitness.objection):
             rating = EligibilityChanged(False, objection, _PENALTIES[Eligibility.INELIGIBLE])
+        if self._core.role != LEADER and self._reach.is_distrusted(now):
+            # This also restarts the preempt delay. A leader moves only on the controller's verdict (P5.8).
+            rating = rating._replace(
+                penalty=max(rating.penalty, _PENALTIES[Eligibility.LAST_RESORT]),
+                outlook=_PENALTIES[Eligibility.UNHEALTHY] if self._reach.is_suspected else rating.outlook,
+            )
         is_stable = rating.may_lead and not rating.penalty and self._core.view().leader is not None
         if not is_stable or self._preempt_delay_ns is None:
             self._preempt_at = None
@@ -268,7 +277,7 @@ class LeaderRole:
             successor = core.best_successor(now, _KEEPS_FAILING)
         elif report.cause and report.eligibility in (Eligibility.DEGRADED, Eligibility.UNHEALTHY):
             cause = report.cause
-            successor = core.better_successor(now)
+            successor = core.better_successor(now, self._reach.rivals or None)
         else:
             return None
         is_due = self._switchover_at is None or now.reached(self._switchover_at)
@@ -360,13 +369,20 @@ class LeaderRole:
         core = self._core
         is_leader = core.role == LEADER
         leadership = LeaderView(core.term, core.led_since, self._is_current, pause=self._pause)
+        report = self._takeover.local_report or Report()
+        is_stranded = (
+            report.eligibility is Eligibility.UNHEALTHY
+            and any(each.reason is Reason.INTERFACE_DOWN for each in report.problems)
+            and self._reach.has_only_second_network(now)
+        )
         context = PromotionContext(
             self._record,
-            self._takeover.local_report or Report(),
+            report,
             self.is_paused,
             is_holding=self._takeover.is_holding(self._record, leadership if is_leader else None),
             is_authoritative=is_leader and self._is_authoritative(now),
-            is_willing=self._rate().may_lead and not core.is_stopping(self._own),
+            is_willing=self._rate().may_lead and not (core.is_stopping(self._own) or is_stranded),
+            is_stranded=is_stranded,
         )
         due = self._promotions.advance(now, context)
         for token, response in self._promotions.choices.answer(now):

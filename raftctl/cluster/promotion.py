@@ -167,8 +167,9 @@ class Promotions:
     def before_close(self, now: Instant) -> None:
         """Store the final position, because this leader is about to close the latest takeover record."""
         if self._has_claim:
-            has_failed = self.fitness.context.report.eligibility is Eligibility.INELIGIBLE
-            self._sampler.finish(now, self.fitness.context.record, has_failed=has_failed)
+            context = self.fitness.context
+            has_failed = context.report.eligibility is Eligibility.INELIGIBLE or context.is_stranded
+            self._sampler.finish(now, context.record, has_failed=has_failed)
 
     # --- the gate
 
@@ -247,6 +248,7 @@ class Promotions:
             and self.fitness.report.record == context.record.index
             and context.report.state in (State.STARTING, State.RUNNING)
             and self._core.why_ineligible(self._own) is None
+            and not context.is_stranded
         )
 
     def catch_up(

@@ -102,6 +102,7 @@ class NodeStatus(NamedTuple):
     is_host_stopping: bool = False  # as in `ClusterView`
     held_record: int = 0  # as in `ClusterView`
     is_last_host: bool = False  # as in `ClusterView`
+    cut_off: Cause | None = None  # as in `ClusterView`
     asked: tuple[str, ...] = ()  # as in `ClusterView`
     peer_copies: tuple[PeerCopies, ...] = ()
     replication: ReplicationStatus | None = None  # None unless the cluster has a replicated database
@@ -153,6 +154,7 @@ class NodeStatus(NamedTuple):
             is_only_member=len(self.view.configuration.members) == 1,
             is_host_stopping=self.is_host_stopping,
             is_last_host=self.is_last_host,
+            cut_off=self.cut_off,
             asked=self.asked,
             peers=self.peer_copies,
         )

@@ -340,6 +340,7 @@ class ClusterView(NamedTuple):
     `needs_proof`: the latest record asks that of a successor. `held_record`: this host's open record, if it
     is the Raft leader and knows that no other host has run resources since that was opened; otherwise 0.
     `asked`: the latest `Copies.wanted`. `is_last_host`: this leader has nowhere to move the resources (P5.7).
+    `cut_off`: this host has lost a VIP's network, which another server has (P5.8).
     """
 
     role: Role = Role.UNKNOWN
@@ -363,6 +364,7 @@ class ClusterView(NamedTuple):
     asked: tuple[str, ...] = ()
     peers: tuple[PeerCopies, ...] = ()
     is_last_host: bool = False
+    cut_off: Optional[Cause] = None
 
 
 class Emergency(NamedTuple):

@@ -367,14 +367,15 @@ class Core:
         """See `leadership_transfer.may_have_successor`. Valid only on the leader."""
         return leadership_transfer.may_have_successor(self._state, now, unless_outlook)
 
-    def better_successor(self, now: Instant) -> Instance | None:
+    def better_successor(self, now: Instant, among: tuple[Instance, ...] | None = None) -> Instance | None:
         """Return the best successor that is healthier than this leader by both penalty and outlook, or None.
 
         Hosts do not run their checks in step. When a shared dependency fails or recovers, their penalties
         therefore differ for a moment, but their latest runs agree (P5.6).
         """
         own = self._state.ranking.own
-        return leadership_transfer.best_successor(self._state, now, below=min(own.penalty, own.outlook))
+        below = min(own.penalty, own.outlook)
+        return leadership_transfer.best_successor(self._state, now, below=below, among=among)
 
     def why_ineligible(self, member: Instance) -> IneligibleReason | None:
         """Return why `member` could only be an interim leader, or None. Stopping members are not reported."""

@@ -66,6 +66,7 @@ def best_successor(
     above: int | None = None,
     below: int | None = None,
     unless_outlook: int | None = None,
+    among: tuple[Instance, ...] | None = None,
 ) -> Instance | None:
     """Return the best eligible voter that has caught up, by penalty, priority, log length and address.
 
@@ -73,7 +74,7 @@ def best_successor(
     and log length outranks priority because votes depend on it. Voters with a full disk come last, or are
     excluded if `with_room` is set. If `above` is given, only voters with `preempt` and a higher priority
     qualify. If `below` is given, only those with a lower penalty and outlook do. Those whose outlook is
-    `unless_outlook` do not.
+    `unless_outlook` do not, nor those that are not `among` the given ones.
     """
     leading = state.leading
     if leading is None:
@@ -86,6 +87,8 @@ def best_successor(
         if (with_room and is_full) or (
             above is not None and not (report.preempt and report.priority > above)
         ):
+            continue
+        if among is not None and peer not in among:
             continue
         if report.outlook == unless_outlook or (
             below is not None and max(report.penalty, report.outlook) >= below

@@ -721,6 +721,9 @@ class RunningNode:
             self._on_fence_result(message)
         elif isinstance(message, ipc.VipsUnanswered):
             self._on_vips_unanswered(message)
+        elif isinstance(message, ipc.VipNetworks):
+            first, second = message
+            self._inbox.post(NodeCall(lambda node, now: node.reach.set_vips(first, second)))
         elif isinstance(message, ipc.FenceTestDue):
             request_fence_test(self._inbox, self._notify)
         elif isinstance(message, ipc.AlertPoll):

@@ -14,6 +14,7 @@ from raftctl.config.vips import VirtualAddress
 from raftctl.failover.model import (
     ChangeState,
     ClusterView,
+    HealthChanged,
     Journal,
     Kind,
     NodeReady,
@@ -38,6 +39,7 @@ from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd.dropins import DropInWatch
 from raftctl.resources.systemd.keeper import KeeperUnit
 from raftctl.resources.vip.interfaces import InterfaceWatch
+from raftctl.resources.vip.placement import PlacementWatch
 from raftctl.resources.vip.presence import PresenceWatch
 from raftctl.resources.vip.probe import SuccessorProbe, TakeoverProbe
 from raftctl.resources.watchdog_health import WatchdogCheck
@@ -50,6 +52,7 @@ class Host:
 
     interfaces_type = InterfaceWatch
     keeper_type = KeeperUnit
+    placement_type = PlacementWatch
     presence_type = PresenceWatch
     scripts_type = ScriptCheck
     writes_type = WriteCheck
@@ -65,6 +68,8 @@ class Host:
         self._context = context
         self._platform = platform
         self._view = ClusterView()
+        self._reach = HealthChanged("network", None)
+        self.placement = self.placement_type(context)
         self.lease = LeaseWatch(context.loop, self._lease_changed, now)
         self.event_hooks = EventHooks(context)
         self.fence = Fence(context, self.lease)
@@ -163,6 +168,7 @@ class Host:
         for part in (self.fence, self.resources, self.check, self._monitors, self.alert, self._scripts):
             part.reload()
         self.fence_tester.reload()
+        self.placement.reload()
         self._watch_interfaces(may_block=False)
         deferred = [each.name for each in self.resources.report.changes if each.state is ChangeState.DEFERRED]
         if not deferred:
@@ -206,6 +212,7 @@ class Host:
             self._keeper,
             self._scripts,
             self._presence,
+            self.placement,
             self._successor,
         ):
             part.close()
@@ -233,6 +240,9 @@ class Host:
         self.event_hooks.observe_health(report)
 
     def _lease_changed(self) -> None:
+        if self._reach.problem != self._view.cut_off:
+            self._reach = self._reach._replace(problem=self._view.cut_off)
+            self.resources.post(self._reach)
         self.resources.post(self._view)
         self._probe.follow(self._view, self._context.config.virtual_addresses)
         if self.lease.is_known:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftctl.cluster.networks import Network
 from raftctl.util.quantities import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ class Database:
         routes = (self.host.address, other.host.address), (other.host.address, self.host.address)
         is_cut = any(world.network.is_cut(*route) for route in routes)
         is_cut = is_cut and not (self.host.is_cut_by_port or other.host.is_cut_by_port)
+        is_cut = is_cut or not world.networks.is_up(Network.FIRST, self.host, other.host)
         return self.is_responsive and other.is_responsive and not is_cut and world.now >= self.cut_until
 
     def _trace(self, what: str) -> None:

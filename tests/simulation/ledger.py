@@ -10,6 +10,7 @@ import collections
 import itertools
 from typing import TYPE_CHECKING
 
+from raftctl.failover.causes import Reason
 from raftctl.failover.model import Eligibility
 from raftctl.util.quantities import MILLISECOND, SECOND
 from simulation.databases import Entry, Log
@@ -35,6 +36,13 @@ _LONG_AGO_NS = -(1 << 60)
 
 def _is_backing_off(host: Host) -> bool:
     return host.supervisor is not None and host.supervisor.report.eligibility is Eligibility.INELIGIBLE
+
+
+def _is_stranded(host: Host) -> bool:
+    """Return True if `host` has given up the VIP's network, and no replica can follow it (P5.8)."""
+    problems = host.supervisor.report.problems if host.supervisor else ()
+    is_cut_off = any(each.reason is Reason.INTERFACE_DOWN for each in problems)
+    return is_cut_off and host.world.networks.has_lost_replicas(host)
 
 
 class _Tenure:
@@ -118,8 +126,9 @@ class Ledger:
         if len(serving) > 1:
             self._overlap("P10: two primaries accept writes from the VIP", *serving[:2])
         troubled = [host for host in world.hosts if self._is_troubled(host)]
-        self._troubled_at.update(dict.fromkeys((*troubled, *filter(_is_backing_off, world.hosts)), world.now))
-        if troubled and tenure and not tenure.is_closed:
+        failing = [host for host in world.hosts if _is_backing_off(host) or _is_stranded(host)]
+        self._troubled_at.update(dict.fromkeys((*troubled, *failing), world.now))
+        if tenure and (troubled or _is_stranded(tenure.database.host)) and not tenure.is_closed:
             tenure.is_switchover = False
         for database in serving if 2 * len(troubled) < len(world.hosts) else ():
             if database.host not in troubled and self._answers(database):
@@ -191,6 +200,7 @@ class Ledger:
         process = database.host.process
         # A resource's failure makes it a failover (P10.2), unless the last host has kept the rest (P5.7).
         is_orderly = process and process.has_lease and not _is_backing_off(database.host)
+        is_orderly = is_orderly and not _is_stranded(database.host)
         self._end(database, is_switchover=bool(is_orderly and self._answers(database)))
 
     def note_crash(self, database: Database) -> None:

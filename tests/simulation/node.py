@@ -11,6 +11,7 @@ from raftctl.cluster.admission import PeerRefusalCode
 from raftctl.cluster.bootstrap import Bootstrap
 from raftctl.cluster.hello import NOTICE, PEER, RAFT, VERSION, Hello
 from raftctl.cluster.merge import advertised
+from raftctl.cluster.networks import Network
 from raftctl.cluster.node import Node
 from raftctl.cluster.ports import Identity, NodeSettings, Ports
 from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
@@ -77,6 +78,7 @@ class Process(Ports):
         self._led_term = 0
         self._lease_end = LeaseEndWriter(host.keeper)
         self.heard_from: set[str] = set()  # the addresses of the hosts that have sent it a frame
+        self.heard: dict[tuple[str, Network], Instant] = {}  # see `last_heard`
         self.is_corrupted = False  # its store was corrupted in memory
         self.on_exit: Callable[[Process], None] = lambda process: None
         self.on_resigned: Callable[[], None] = lambda: None
@@ -377,8 +379,8 @@ class Process(Ports):
         }.get(request.kind, self.world.clients)
         requester.on_response(self, request.token, response)
 
-    def last_heard(self, instance: str, network: object) -> None:
-        return None
+    def last_heard(self, instance: str, network: Network) -> Instant | None:
+        return self.heard.get((instance, network))
 
     def unix_time(self) -> float:
         return self.now.boot / 1e9
@@ -487,6 +489,9 @@ _STEPS = {
     "bootstrap": lambda process: process.machine.call(process.now, Node.bootstrap),
     "report": lambda process, report: process.machine.receive_report(report),
     "database": lambda process, report: process.machine.receive_database(process.now, report),
+    "vips": lambda process, vips: process.machine.call(
+        process.now, lambda node, _: node.reach.set_vips(*vips)
+    ),
     "drain": lambda process, is_drained: process.machine.set_drained(is_drained),
     "off": lambda process, *proof: process.machine.call(
         process.now, lambda node, now: node.leadership.confirm_fenced(*proof)

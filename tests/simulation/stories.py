@@ -12,6 +12,7 @@ from typing import Callable
 
 from scenarios.parse import BadScript, Command, compose, parse
 
+from raftctl.cluster.networks import Network
 from raftctl.cluster.requests import RequestKind
 from raftctl.config import schema
 from raftctl.failover.causes import Cause, Reason, summarize
@@ -30,6 +31,7 @@ from simulation.profiles import FAST_TIMING, MS, Profile
 from simulation.rng import Rng
 from simulation.scale import scaled
 from simulation.status import StatusChecker, codes
+from simulation.two_networks import ways_of
 from simulation.units import Shape, StopFault
 from simulation.vips import describe
 from simulation.watchdogs import Resets
@@ -47,6 +49,7 @@ _OPTIONS: dict[str, dict] = {
     **{word: {} for word in (*_KINDS, "preempt", "no-raftctl", "witness")},
     "vip": {"vips": True},
     **{name: {"vips": True, "engines": (name,)} for name in ENGINES},
+    **{f"vip-on-{each.value}-network": {"vips": True, "placements": ((each,),)} for each in Network},
     "fast-timeouts": {"timing": FAST_TIMING},
     "disk": {"disks": 1.0},
     "three-units": {"lists_all_services": True},
@@ -211,6 +214,10 @@ def _cut_off_at_bootstrap(host: Host, span_ns: int) -> None:
         host.world.after(MS // 10, _cut_off_at_bootstrap, host, span_ns)
 
 
+def _lose_network(network: Network) -> Callable[[Host, int], None]:
+    return lambda host, span_ns: host.world.networks.drop(ways_of(network, host), span_ns)
+
+
 def _stay_down(action: Callable[[Host], None]) -> Callable[[Host], None]:
     def stay_down(host: Host) -> None:
         host.is_down = True
@@ -271,6 +278,12 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "HOST boots": Host.bring_up,
     "HOST is cut off for N s": _cut_off_for,
     "HOST is cut off for N s when the cluster forms": _cut_off_at_bootstrap,
+    "HOST loses the first network for N s": _lose_network(Network.FIRST),
+    "HOST lose the first network for N s": _lose_network(Network.FIRST),
+    "HOST loses the second network for N s": _lose_network(Network.SECOND),
+    "HOST loses the first carrier for N s": lambda host, ns: host.world.networks.unplug(
+        Network.FIRST, [host], ns
+    ),
     "cuts affect only the cluster port of HOST": _set("is_cut_by_port", True),
     "HOST cannot probe": _set("can_probe", False),
     "all processes hang on HOST": Host.halt,
@@ -353,6 +366,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "the database loses its data on HOST": lambda host: host.database.erase(SECOND // 5),
     "operator promotes HOST": lambda host: host.world.replication.promote(host, host.database),
     "operator drains HOST": lambda host: host.set_drained(True),
+    "operator undrains HOST": lambda host: host.set_drained(False),
     "operator transfers to HOST": _transfer,
     "operator confirms that HOST has stopped": lambda host: host.world.transfers.request(
         _leader(host.world).process, host.address, RequestKind.FENCED

@@ -89,7 +89,7 @@ class Kernels:
 
         def send(left: int) -> None:
             held = [(other, each) for other, each in self.holders if other is not host and each in addresses]
-            answers = [other.name for other, _ in held if self._answers(other, host)]
+            answers = [other.name for other, each in held if self._answers(other, host, each)]
             if answers or not host.can_probe:
                 objection = f"{answers[0]} answers a probe" if host.can_probe else "cannot probe"
                 self._world.announce(host.name, objection)
@@ -109,7 +109,11 @@ class Kernels:
 
         loop.after(MS, lambda: send(TAKEOVER_PROBES))
 
-    def _answers(self, holder: Host, prober: Host) -> bool:
+    def _answers(self, holder: Host, prober: Host, address: str) -> bool:
+        networks = self._world.networks
+        on = networks.vips.get(address)
+        if not (networks.delivers(on, prober, holder) and networks.delivers(on, holder, prober)):
+            return False
         network = self._world.network
         is_cut = network.is_cut(holder.address, prober.address) or network.is_cut(
             prober.address, holder.address

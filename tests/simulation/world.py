@@ -24,6 +24,7 @@ from simulation.restores import RESTORED, OneLeader
 from simulation.rng import Rng
 from simulation.snapshots import ChunkTriggers
 from simulation.transfers import Transfers
+from simulation.two_networks import TwoNetworks
 from simulation.vips import Kernels
 
 MS = 1_000_000
@@ -82,6 +83,7 @@ class World:
         self._by_address: dict[str, Host] = {}
         self.moves = 0  # number of address changes
         self.network = Network(self, profile.latency_ms, profile.slow)
+        self.networks = TwoNetworks(self)
         self.checkers = Checkers(self)
         self.chunk_triggers = ChunkTriggers()
         self.applications = Applications(self)
@@ -137,6 +139,7 @@ class World:
         boot, raw = self.profile.rates(self.rng.child(f"rates {number}"), number)
         host = Host(self, number, listed, join, HostClock(boot, raw))
         self.hosts.append(host)
+        self.networks.attach(host)
         self._by_address[host.address] = host
         return host
 

@@ -34,6 +34,7 @@ def node(own, *, record=RECORD, role=LEADER, applied=20):
         pauses=None,
         confirmations=None,
         promotions=None,
+        reach=None,
         delay=0,
         report=None,
     )
