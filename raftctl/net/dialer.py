@@ -486,7 +486,7 @@ class _Connection:
         if self.works or time.monotonic() < self.working_at_s + LOST_S:
             return None
         if getattr(self._error, "errno", None) == errno.EADDRNOTAVAIL:
-            return "its own address there is gone"
+            return "its address there is gone"
         return describe(self._error or socket.timeout())
 
     def use(self, sock: socket.socket, outlet: Outlet) -> bool:

@@ -120,6 +120,15 @@ def _by_peer(sources: MetricSources, read: Callable[[MemberRow], int | None], un
     ]
 
 
+def _networks_up(sources: MetricSources) -> list[Sample]:
+    return [
+        Sample(link.problem is None, (("peer", link.peer), ("network", link.network.value)))
+        for row in sources.status.members
+        if row.report and row.address == sources.status.state.address
+        for link in row.report.links
+    ]
+
+
 def _by_server(
     sources: MetricSources, read: Callable[[DatabaseRow], int | None], unit: int = 1
 ) -> list[Sample]:
@@ -253,6 +262,12 @@ METRICS = (
         "gauge",
         "Whether the peer is connected.",
         lambda src: _by_peer(src, lambda row: row.connected),
+    ),
+    Metric(
+        "peer_network_up",
+        "gauge",
+        "Whether the peer is connected on the network. Absent unless both have an address in secondNetwork.",
+        _networks_up,
     ),
     Metric(
         "peer_last_contact_seconds",

@@ -14,6 +14,7 @@ from raftctl.raft.messages import ORIGIN
 from raftctl.util.instants import Instant
 
 CONFIG = SimpleNamespace(
+    second_network=None,
     name="h1",
     service_name="raftctl",
     log_file=None,

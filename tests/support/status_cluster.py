@@ -43,6 +43,7 @@ class Settings:
     store_limit = 1000
     watchdog = None
     replication = None
+    second_network = None
     fence_is_required = False
 
 

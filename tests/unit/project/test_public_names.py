@@ -21,6 +21,7 @@ from raftctl.cli.commands import COMMANDS, CONFIG, NODE
 from raftctl.cli.install import check_config
 from raftctl.cli.jobs import lock, once
 from raftctl.client import KeySnapshot
+from raftctl.cluster.networks import Network
 from raftctl.config import vips
 from raftctl.config.loader import default_node
 from raftctl.config.schema import KEYS, Scope
@@ -32,7 +33,7 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.kv.jobs import JOB_PREFIX
 from raftctl.observe.metrics import METRICS, Counters, MetricSources, Sample
 from raftctl.observe.problems import ProblemCode
-from raftctl.observe.report import DatabaseRow, MemberRow, StateReply, StatusReply
+from raftctl.observe.report import DatabaseRow, MemberReport, MemberRow, NetworkLink, StateReply, StatusReply
 from raftctl.resources import environment
 from raftctl.server import http_server
 from raftctl.util import codec, exit_status
@@ -124,7 +125,10 @@ def script_input():
 
 def metrics():
     peer = MemberRow("tcp://h2:8089", last_contact_ms=0, match_index=0, database=DatabaseRow(lag_ms=0))
-    status = StatusReply(StateReply("LEADER"), members=(peer,))
+    own = MemberRow(
+        "", report=MemberReport("LEADER", 1, 1, 1, links=(NetworkLink(peer.address, Network.FIRST),))
+    )
+    status = StatusReply(StateReply("LEADER"), members=(own, peer))
     jobs = {f"{JOB_PREFIX}job".encode(): (b"{}", 1)}
     measured = MetricSources(status, Counters(), {"leader": 1}, 0, 0, jobs)
     for metric in METRICS:
