@@ -406,7 +406,8 @@ def application(site):
         "[Service]\nExecStartPre=/etc/raftctl/add 1\nExecStart=sleep infinity\nExecStop=/etc/raftctl/add 2\n"
     )
     for host in site.servers:
-        script = f"#!/bin/sh\n{site.database.add(f'-{host[1:]}$1')}\n"
+        cases = "".join(f"{each}) {site.database.add(f'-{host[1:]}{each}')} ;;\n" for each in (1, 2))
+        script = f"#!/bin/sh\ncase $1 in\n{cases}esac\n"
         site.lab.write(host, {"add": (script, 0o755), "app.service": (unit, 0o644)})
     site.on(site.servers, "mv /etc/raftctl/app.service /etc/systemd/system/ && systemctl daemon-reload")
     site.start(services=["app"])
