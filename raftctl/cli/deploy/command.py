@@ -1,0 +1,290 @@
+"""`deploy DIR`: the operator's side. It checks the files on all hosts, and only then changes any."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import functools
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Callable, TypeVar
+
+from raftctl.cli import output
+from raftctl.cli.commands import reject_options
+from raftctl.cli.deploy import plan
+from raftctl.cli.deploy.directory import SiteDirectory, read_directory
+from raftctl.cli.deploy.messages import (
+    AgentRequest,
+    Conclude,
+    HostChange,
+    HostFacts,
+    Outcome,
+    Perform,
+    SiteFile,
+    Stage,
+    StepKind,
+    Survey,
+)
+from raftctl.cli.deploy.plan import AllChanges, AllFacts, DeployStep
+from raftctl.cli.deploy.session import AgentSession, OwnProgram
+from raftctl.cli.install import keygen
+from raftctl.config.json_file import SIZE_LIMIT, read_regular
+from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError
+from raftctl.util.exit_status import DONE
+from raftctl.version import __version__
+
+ResultT = TypeVar("ResultT")
+
+# Holds the new key while a rotation is under way. Like every name with a dot, it is not deployed.
+_NEXT_SECRET = ".secret.next"
+_REPEAT = "repeat the command to finish"
+_UNCHANGED = "nothing was changed"
+
+
+def run(options: argparse.Namespace) -> int:
+    """Deploy or roll back, and print the cluster's status. Raises `RaftctlError`."""
+    reject_options(options, ["config", "node"], "deploy", "it takes the file config.json in DIR")
+    if options.rotate_secret and options.rollback:
+        raise UsageError("--rotate-secret cannot be used with --rollback")
+    site = read_directory(options.directory)
+    skipped = [host.lower() for host in options.skip or ()]
+    hosts = [host for host in site.addresses if host not in skipped]
+    if not hosts or not site.addresses.keys() >= set(skipped):
+        raise UsageError(f"--skip takes some, but not all, of these hosts: {', '.join(site.addresses)}")
+    sessions = {host: AgentSession(host) for host in hosts}
+    with contextlib.ExitStack() as cleanup:
+        for session in sessions.values():
+            cleanup.callback(session.close)
+        _Deployment(options, site, sessions, skipped).run()
+    return DONE
+
+
+@contextlib.contextmanager
+def _adding(outcome: str) -> Iterator[None]:
+    """End the message of an error with `outcome`."""
+    try:
+        yield
+    except RaftctlError as error:
+        error.args = (f"{error}; {outcome}",)
+        raise
+
+
+def _show(host: str, text: str) -> None:
+    output.line(output.escape(f"{host}: {text}" if host else text, keep="\\"))
+
+
+def _on_all(hosts: Iterable[str], work: Callable[[str], ResultT]) -> dict[str, ResultT]:
+    """Run `work` for all `hosts` at once, and wait for all. Reports each failure, and raises the last."""
+    pool = ThreadPoolExecutor(max_workers=16)
+    futures = {host: pool.submit(work, host) for host in hosts}
+    pool.shutdown(wait=False)
+    errors = []
+    for host, future in futures.items():
+        if isinstance(error := future.exception(), RaftctlError):
+            error.args = (f"{host}: {error}",)
+            errors.append(error)
+    for error in errors[:-1]:
+        output.report(str(error))
+    if errors:
+        raise errors[-1]
+    return {host: future.result() for host, future in futures.items()}
+
+
+def _describe(change: HostChange) -> str:
+    parts = [f"write {', '.join(change.writes)}"] * bool(change.writes)
+    parts += [f"remove {', '.join(change.removes)}"] * bool(change.removes)
+    parts += [f"install raftctl {__version__}"] * change.installs
+    if change.is_foreign and change.version != __version__:
+        parts.append(f"keep raftctl {change.version}, which deploy has not installed and cannot upgrade")
+    return f"checked: {'; '.join(parts)}" if parts else "has the files and the program"
+
+
+class _Deployment:
+    def __init__(
+        self,
+        options: argparse.Namespace,
+        site: SiteDirectory,
+        sessions: dict[str, AgentSession],
+        skipped: Sequence[str],
+    ) -> None:
+        self._options = options
+        self._site = site
+        self._sessions = sessions
+        self._skipped = skipped
+        self._has_steps = False
+        self._unsaved: dict[str, bytes] = {}  # secrets to write to the directory before the first step
+
+    def run(self) -> None:
+        with _adding(_UNCHANGED):
+            self._connect()
+            facts = self._survey()
+            if self._options.rollback:
+                steps = self._plan_rollback(facts, plan.choose_rollback(facts))
+            else:
+                secrets = self._choose_secrets(facts)
+        if self._options.rollback:
+            with _adding(_REPEAT):
+                self._perform(steps)
+            output.report(f"{self._site.path} keeps the edit, so the next deploy applies it again")
+        else:
+            self._deploy(facts, secrets[0])
+            self._rotate(secrets[1:])
+        if not self._has_steps:
+            output.report("nothing to deploy")
+        if not self._options.dry_run:
+            expected = tuple(self._site.addresses[host] for host in self._sessions if self._has_steps)
+            host = max(facts, key=lambda host: facts[host].is_running)
+            request = Conclude(expected)
+            _on_all([host], lambda host: self._sessions[host].call(request, Outcome, lambda t: _show("", t)))
+
+    def _connect(self) -> None:
+        _on_all(self._sessions, lambda host: self._sessions[host].connect())
+        password = ""
+        for host, session in self._sessions.items():
+            try:
+                password = session.log_in(password)
+            except RaftctlError as error:
+                error.args = (f"{host}: {error}",)
+                raise
+        program = OwnProgram()
+        _on_all(self._sessions, lambda host: self._sessions[host].start(program, lambda t: _show(host, t)))
+
+    def _call(self, host: str, *, request: AgentRequest, reply: type[ResultT]) -> ResultT:
+        return self._sessions[host].call(request, reply, functools.partial(_show, host))
+
+    def _survey(self) -> AllFacts:
+        request = Survey(self._site.secret_name)
+        facts = _on_all(self._sessions, lambda host: self._call(host, request=request, reply=HostFacts))
+        plan.check_membership(facts, list(self._site.addresses.values()))
+        return facts
+
+    def _choose_secrets(self, facts: AllFacts) -> list[bytes]:
+        """Return the contents of the secret to deploy in turn, of which only a rotation has several."""
+        path = self._site.secret_path
+        next_path = os.path.join(self._site.path, _NEXT_SECRET)
+        rotates = self._options.rotate_secret or os.path.exists(next_path)
+        if self._site.secret_name and os.path.lexists(path):
+            content = read_regular(path, SIZE_LIMIT)
+        elif self._site.needs_secret:
+            content = self._unsaved[path] = self._find_secret(facts)
+        elif rotates:
+            raise UsageError(f"{self._site.path} has no secret to rotate; see: raftctl help rotate")
+        else:
+            return [b""]
+        keys = plan.read_keys(content)
+        if not keys:
+            raise UsageError(f"{path} is damaged; remove it, and deploy takes the cluster's secret")
+        contents = [content]
+        if rotates:
+            if self._skipped or len(keys) > 1:
+                raise UsageError(f"a rotation needs all hosts, and exactly one key in {path}")
+            if not os.path.exists(next_path):
+                self._unsaved[next_path] = keygen.generate().pem
+            new = plan.read_keys(self._unsaved.get(next_path) or read_regular(next_path, SIZE_LIMIT))
+            if not new:
+                raise UsageError(f"{next_path} is damaged; to finish by hand, see: raftctl help rotate")
+            stages = plan.plan_rotation(facts, keys[0], new[0])
+            contents = [content if each == keys else b"".join(key.pem for key in each) for each in stages]
+            keys = stages[0]
+        if locked_out := plan.find_locked_out(facts, keys, self._skipped):
+            raise UsageError(
+                f"{path} would lock out {', '.join(locked_out)}; if it is outdated, remove it, and deploy "
+                "takes the cluster's secret; to change that, use --rotate-secret"
+            )
+        return contents
+
+    def _find_secret(self, facts: AllFacts) -> bytes:
+        """Return the secret that most hosts have, or a new one if there cannot be a cluster yet."""
+        members = [each for each in facts.values() if each.cluster_id]
+        held = [each.secret for each in members or facts.values() if plan.read_keys(each.secret)]
+        if held:
+            return max(held, key=held.count)
+        if members or self._skipped:
+            raise UsageError(
+                f"{self._site.secret_path} is missing, and a cluster may exist that a new secret would lock "
+                "out; copy a member's secret there, or see: raftctl help secret"
+            )
+        return keygen.generate().pem
+
+    def _check(self, stages: dict[str, Stage]) -> AllChanges:
+        changes = _on_all(stages, lambda host: self._call(host, request=stages[host], reply=HostChange))
+        for host, change in changes.items():
+            _show(host, _describe(change))
+        overwritten = [] if self._options.overwrite else list(plan.find_overwritten(changes))
+        for line in overwritten:
+            output.report(line)
+        if overwritten:
+            raise RaftctlError(f"copy what you want to keep to {self._site.path}, or add --overwrite")
+        return changes
+
+    def _deploy(self, facts: AllFacts, secret: bytes) -> None:
+        site = self._site
+        extra = {site.secret_name: SiteFile(secret)} if secret else {}
+        stages = {h: Stage(site.addresses[h], site.digest, {**site.files[h], **extra}) for h in facts}
+        with _adding(_REPEAT if self._has_steps else _UNCHANGED):
+            steps = plan.plan_deployment(facts, self._check(stages), site.digest)
+            plan.check_quorum(facts, steps)
+            self._save_secrets()
+        upgrades = [index for index, step in enumerate(steps) if step.kind is StepKind.UPGRADE]
+        if upgrades and not self._options.dry_run:
+            with _adding(_REPEAT):
+                self._perform(steps[: upgrades[-1] + 1])
+                facts = self._survey()
+                steps = plan.plan_deployment(facts, self._check(stages), site.digest)
+        try:
+            self._perform(steps)
+        except OutcomeUnknown as error:
+            raise OutcomeUnknown(f"{error}; {_REPEAT}") from None
+        except RaftctlError as error:
+            raise RaftctlError(f"{error}; {self._undo(error)}") from None
+
+    def _undo(self, error: RaftctlError) -> str:
+        """Roll back the deployment that `error` has ended, if there are previous files. Return the outcome."""
+        with _adding(f"before that, {error}; to restore the previous files, add --rollback"):
+            facts = self._survey()
+            hosts = [host for host, each in facts.items() if each.is_open and each.base is not None]
+            if not hosts:
+                return "fix the cause, then repeat the command"
+            output.report(f"{error}; rolling back")
+            self._perform(self._plan_rollback(facts, hosts))
+        return f"the previous files were restored on {', '.join(hosts)}"
+
+    def _plan_rollback(self, facts: AllFacts, hosts: Sequence[str]) -> list[DeployStep]:
+        changes = self._check({host: Stage(self._site.addresses[host], "", None) for host in hosts})
+        steps = plan.plan_rollback(facts, changes)
+        plan.check_quorum(facts, steps)
+        return steps
+
+    def _rotate(self, secrets: Sequence[bytes]) -> None:
+        for secret, words in zip(
+            secrets, ("accept the new", "present the new", "drop the old")[-len(secrets) :]
+        ):
+            output.report(f"all hosts {'would' if self._options.dry_run else 'now'} {words} key")
+            self._has_steps = True
+            if not self._options.dry_run:
+                self._deploy(self._survey(), secret)
+        next_path = os.path.join(self._site.path, _NEXT_SECRET)
+        if os.path.exists(next_path) and not self._options.dry_run:
+            output.write_file(os.path.realpath(self._site.secret_path), read_regular(next_path, SIZE_LIMIT))
+            os.unlink(next_path)
+            output.report(f"{self._site.secret_path} has the new key")
+
+    def _save_secrets(self) -> None:
+        for path, content in self._unsaved.items():
+            if not self._options.dry_run:
+                output.write_file(path, content)
+            verb = "would save" if self._options.dry_run else "saved"
+            output.report(f"{verb} a secret as {path}; keep it private, and out of git")
+        self._unsaved.clear()
+
+    def _perform(self, steps: Sequence[DeployStep]) -> None:
+        for step in steps:
+            self._has_steps = True
+            planned, current = step.kind.value
+            text = f"would {planned}" if self._options.dry_run else current
+            for host in step.hosts:
+                _show(host, text + ", with a switchover" * step.moves)
+            if not self._options.dry_run:
+                request = Perform(step.kind.name, self._site.addresses.get(step.target, ""))
+                _on_all(step.hosts, functools.partial(self._call, request=request, reply=Outcome))

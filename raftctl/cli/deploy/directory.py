@@ -1,0 +1,120 @@
+"""Reads the operator's directory, and decides which host gets which files. Resolves no names."""
+
+from __future__ import annotations
+
+import fnmatch
+import hashlib
+import os
+import re
+from typing import NamedTuple
+
+from raftctl.cli.deploy.messages import CONFIG, SiteFile
+from raftctl.config import locate, own_address
+from raftctl.config.json_file import read_object, read_regular
+from raftctl.config.loader import load_elsewhere
+from raftctl.config.schema import NodeConfig
+from raftctl.config.spelling import fold
+from raftctl.util.errors import UsageError
+from raftctl.util.fs import reason
+
+ETC = os.path.dirname(locate.DEFAULT_CONFIG)
+_HOSTS = "hosts/"
+_IGNORED = (".*", "*~", "#*#", "*.swp", "*.bak", "*.orig", "*.rej", "__pycache__")
+_FILE_LIMIT = 200
+_SIZE_LIMIT = 16 << 20
+
+
+class SiteDirectory(NamedTuple):
+    """`addresses` and `files` are by host. The secret is in neither `files` nor `digest`."""
+
+    path: str
+    digest: str
+    addresses: dict[str, str]
+    files: dict[str, dict[str, SiteFile]]
+    secret_name: str  # "" if the configuration keeps its secret elsewhere
+    needs_secret: bool
+
+    @property
+    def secret_path(self) -> str:
+        return os.path.join(self.path, self.secret_name)
+
+
+def read_directory(path: str) -> SiteDirectory:
+    """Raises `UsageError`."""
+    config = os.path.join(path, CONFIG)
+    if not os.path.isfile(config):
+        raise UsageError(f"{config}: no such file; give a directory that has one; see: raftctl help deploy")
+    if os.path.realpath(path) == os.path.realpath(ETC):
+        raise UsageError(f"{path} is where deploy writes; copy its files to another directory, and give that")
+    keys = {fold(name): value for name, value in read_object(config).items()}
+    if "clusternodes" not in keys or keys.keys() & {"nodes", "address"}:
+        load_elsewhere(config, own_address.assume_first())  # it may have a misspelled key
+        raise UsageError(f'{config}: deploy needs a file with "clusterNodes", and no "address" or "nodes"')
+    members = load_elsewhere(config, own_address.assume_first()).nodes[0].cluster_nodes
+    addresses = {member.host: str(member) for member in members}
+    secret_name = os.path.relpath(os.path.join(ETC, str(keys.get("secretfile", "secret"))), ETC)
+    secret_name = "" if secret_name.startswith("../") else secret_name
+    found = _read_files(path)
+    found.pop(secret_name, None)
+    for name in found:
+        host, _, own = name.removeprefix(_HOSTS).partition("/")
+        if name.startswith(_HOSTS) and (host not in addresses or not own):
+            raise UsageError(f"{os.path.join(path, name)} is not in the directory of a host that is listed")
+        if name.startswith(_HOSTS) and own == secret_name:
+            raise UsageError(f"{os.path.join(path, name)}: all hosts need the same secret; remove this one")
+    return SiteDirectory(
+        path,
+        hashlib.sha256(ascii(sorted(found.items())).encode()).hexdigest(),
+        addresses,
+        {host: _choose_files(path, found, host) for host in addresses},
+        secret_name,
+        needs_secret=bool(secret_name) and ("secretfile" in keys or not keys.get("insecure")),
+    )
+
+
+def _read_files(top: str) -> dict[str, SiteFile]:
+    found: dict[str, SiteFile] = {}
+    names = [""]
+    for name in names:  # grows as directories are found
+        path = os.path.join(top, name)
+        try:
+            if os.path.isdir(path):
+                entries = sorted(os.listdir(path))
+                names += [os.path.join(name, each) for each in entries if not _is_ignored(each)]
+            else:
+                found[name] = SiteFile(read_regular(path, _SIZE_LIMIT), bool(os.stat(path).st_mode & 0o100))
+        except OSError as error:
+            raise UsageError(f"{path}: {reason(error)}") from None
+        if len(names) > _FILE_LIMIT or sum(len(each.content) for each in found.values()) > _SIZE_LIMIT:
+            raise UsageError(
+                f"{top} has more than {_FILE_LIMIT} files or {_SIZE_LIMIT >> 20} MiB; give a directory that "
+                f"has only the files for {ETC}"
+            )
+    return found
+
+
+def _is_ignored(name: str) -> bool:
+    return any(fnmatch.fnmatchcase(name, pattern) for pattern in _IGNORED)
+
+
+def _choose_files(top: str, found: dict[str, SiteFile], host: str) -> dict[str, SiteFile]:
+    prefix = f"{_HOSTS}{host}/"
+    own = {name.removeprefix(prefix): file for name, file in found.items() if name.startswith(prefix)}
+    files = {**{name: file for name, file in found.items() if not name.startswith(_HOSTS)}, **own}
+    config = os.path.join(top, prefix if CONFIG in own else "", CONFIG)
+    node = load_elsewhere(config, own_address.assume(host)).nodes[0]
+    if node.priority:
+        return files
+    return {name: files[name] for name in (CONFIG, *own, *_find_named(node, files))}
+
+
+def _find_named(witness: NodeConfig, files: dict[str, SiteFile]) -> list[str]:
+    """Return the files that the commands of `witness` name, and those that these name outside comments."""
+    texts = [" ".join(script.argv) for _, script in witness.scripts]
+    named = [CONFIG]  # which names the files of the servers too
+    for text in texts:  # grows as files are found
+        for name, file in files.items():
+            if name not in named and re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w./-])", text):
+                named.append(name)
+                texts.append(re.sub(r"(?m)^\s*#.*", "", file.content.decode(errors="replace")))
+    return named

@@ -1,0 +1,241 @@
+"""Checks the files of a deployment on this host, and finds what they would change. Changes nothing.
+
+The files are staged in a directory that looks as /etc/raftctl will: whatever else is there appears as a
+symbolic link. The checks are those of `svcinstall` and `apply`, which run again when the files are in place.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+from raftctl import actions
+from raftctl.cli.deploy import bootstrap, host_state
+from raftctl.cli.deploy.directory import ETC
+from raftctl.cli.deploy.host_state import HostProgram
+from raftctl.cli.deploy.messages import CONFIG, HostChange, SiteFile, Stage
+from raftctl.cli.install import added_hazards, apply, svcinstall
+from raftctl.cli.install.systemd_host import BOOTED, SystemdHost, call_systemctl
+from raftctl.cli.install.unit_file import Overrides
+from raftctl.config import installed_unit
+from raftctl.config.loader import load
+from raftctl.config.locate import DEFAULT_CONFIG
+from raftctl.config.pending import AddedItems, PendingChanges
+from raftctl.config.reloading import find_changes
+from raftctl.config.schema import Config
+from raftctl.failover.event_names import CHECK, MONITOR
+from raftctl.failover.model import ChangeState
+from raftctl.net.protocol import CommandError
+from raftctl.observe.report import StatusReply
+from raftctl.preflight import reload_check, rules
+from raftctl.preflight.rules import DefectKind
+from raftctl.preflight.site import service_search_path
+from raftctl.storage.datadir import format_level_problem
+from raftctl.util.errors import UsageError, not_none
+from raftctl.util.fs import make_parents
+from raftctl.util.installation import single_file
+from raftctl.version import __version__
+
+SYSTEMD = SystemdHost(is_root=True)
+_STAGED = "/etc/.raftctl-staged"
+
+
+class StagedFiles(NamedTuple):
+    """What the steps need to know. `loaded` is the configuration among `files`, as it will be in place."""
+
+    deployment: str  # "" in a rollback
+    files: dict[str, SiteFile]
+    secret_name: str
+    loaded: Config
+    program: HostProgram
+    change: HostChange
+    added_units: tuple[str, ...]
+    edited_probes: tuple[str, ...]  # "check" or "monitor", if a script of theirs is replaced
+
+
+def stage(request: Stage, secret_name: str) -> StagedFiles:
+    """Raises `RaftctlError` if a step would refuse the files."""
+    if not os.path.isdir(BOOTED):
+        raise UsageError("this host does not run systemd")
+    record = host_state.read_record()
+    is_rollback = request.files is None
+    files = record.previous if request.files is None else request.files
+    program = host_state.find_program()
+    status = host_state.ask_status()
+    change = _compare_files(files, record, secret_name, is_rollback=is_rollback)
+    installs = bool(program.path) and not is_rollback and not _is_this_program(program.path)
+    is_stale = status is not None and (record.is_program_new or status.state.version != program.version)
+    change = change._replace(
+        version=program.version,
+        is_foreign=not program.path,
+        installs=installs,
+        upgrades=status is not None and (installs or is_stale),
+    )
+    _, unit = installed_unit.find_unit(DEFAULT_CONFIG)
+    if status and not unit:
+        raise UsageError("raftctl is running, but not as a service from svcinstall; stop it first")
+    if status and (too_new := format_level_problem("raftctl", status.format_level)):
+        raise UsageError(too_new)
+    installed = host_state.load_installed() if unit else None
+    with _staging(files, change.removes):
+        staged = load(
+            os.path.join(_STAGED, CONFIG), environ=os.environ, as_root=True, search_path=service_search_path()
+        )
+        loaded = _unstage(staged)
+        if str(loaded.nodes[0].address) != request.address:
+            raise UsageError(f"ssh has reached {loaded.nodes[0].address} instead; check its configuration")
+        if unit:
+            loaded, _ = svcinstall.render_again(SYSTEMD, loaded, unit)
+        edit = _compare_settings(installed, loaded, unit)
+        pending = _ask_pending(status)
+        applies = bool(change.writes) or record.is_open or pending != PendingChanges()
+        restarts = any(each.restart or each.unit_restart or each.unit_outdated for each in (edit, pending))
+        change = change._replace(applies=applies, restarts=restarts)
+        if applies or change.removes or change.upgrades or not status:
+            _check(staged, loaded, edit, change, status)
+            _check_program(program)
+    additions = [each.additions or AddedItems() for each in (edit, pending)]
+    added = tuple(dict.fromkeys(unit for each in additions for unit in each.units))
+    paths = {os.path.join(ETC, name) for name in change.writes}
+    kept = [pair for pair in loaded.nodes[0].scripts if installed and pair in installed.nodes[0].scripts]
+    probes = [name for name, script in kept if name in (CHECK, MONITOR) and paths & {*script.argv}]
+    before = record.running_units if is_rollback or record.is_open else ()
+    change = change._replace(
+        has_trial=bool(probes) or any(any(each) for each in additions),
+        ran_before=before if is_rollback else tuple(dict.fromkeys((*before, *find_running(added)))),
+    )
+    probes = [] if is_rollback else list(dict.fromkeys(probes))
+    return StagedFiles(request.deployment, files, secret_name, loaded, program, change, added, tuple(probes))
+
+
+def find_running(units: Sequence[str]) -> tuple[str, ...]:
+    states = call_systemctl(SYSTEMD, ["is-active", "--", *units]).stdout.split() if units else []
+    return tuple(unit for unit, state in zip(units, states) if state in ("active", "activating", "reloading"))
+
+
+def _is_this_program(path: str) -> bool:
+    own = not_none(single_file())
+    return os.path.realpath(own) == path or bootstrap.digest_program(path) == bootstrap.digest_program(own)
+
+
+def _compare_files(
+    files: dict[str, SiteFile], record: host_state.DeployRecord, secret_name: str, *, is_rollback: bool
+) -> HostChange:
+    names = dict.fromkeys((*files, *(name for name, _ in record.written)))
+    present = {name: file for name in names if (file := host_state.read_file(name))}
+    ours = [name for name, file in present.items() if host_state.entry_of(name, file) in record.written]
+    writes = tuple(name for name, file in files.items() if present.get(name) != file)
+    return HostChange(
+        writes=writes,
+        removes=tuple(name for name in ours if name not in files and name != secret_name),
+        conflicts=tuple(
+            name
+            for name in writes
+            if name in present and name not in ours and present[name].content != files[name].content
+        ),
+    )
+
+
+@contextlib.contextmanager
+def _staging(files: dict[str, SiteFile], removes: Sequence[str]) -> Iterator[None]:
+    shutil.rmtree(_STAGED, ignore_errors=True)  # left by a power loss
+    os.mkdir(_STAGED, 0o700)
+    try:
+        for name, file in files.items():
+            path = os.path.join(_STAGED, name)
+            make_parents(path)
+            content = file.content
+            with open(
+                os.open(path, os.O_WRONLY | os.O_CREAT, 0o700 if file.is_executable else 0o600), "wb"
+            ) as f:
+                f.write(
+                    content.replace(f"{ETC}/".encode(), f"{_STAGED}/".encode()) if name == CONFIG else content
+                )
+        for directory, _, _ in list(os.walk(_STAGED)):
+            real = _unstage(directory)
+            for entry in os.listdir(real) if os.path.isdir(real) else ():
+                target = os.path.join(real, entry)
+                if os.path.relpath(target, ETC) not in removes:
+                    with contextlib.suppress(FileExistsError):
+                        os.symlink(target, os.path.join(directory, entry))
+        yield
+    except UsageError as error:
+        raise UsageError(_unstage(str(error)).removesuffix("; nothing was changed")) from None
+    finally:
+        shutil.rmtree(_STAGED)
+
+
+def _unstage(value: Any) -> Any:
+    """Return `value`, a text or a record, with /etc/raftctl for the staging directory."""
+    if isinstance(value, tuple):
+        items = map(_unstage, value)
+        return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
+    return value.replace(_STAGED, ETC) if isinstance(value, str) else value
+
+
+def _compare_settings(installed: Config | None, loaded: Config, unit: str) -> PendingChanges:
+    if installed is None:
+        return PendingChanges(unit_restart=bool(unit))  # there is no telling what the daemon runs with
+    installed, before = svcinstall.render_again(SYSTEMD, installed, unit)
+    _, after = svcinstall.render_again(SYSTEMD, loaded, unit)
+    changes = find_changes(installed, loaded, installed.nodes[0], loaded.nodes[0])
+    settings = installed_unit.process_settings
+    return changes._replace(unit_restart=settings(before.text) != settings(after.text))
+
+
+def _ask_pending(status: StatusReply | None) -> PendingChanges:
+    """Return what an earlier edit has left for `apply`, such as that of an interrupted deployment."""
+    if status is None:
+        return PendingChanges()
+    try:
+        daemon = host_state.find_daemon()
+        found = daemon.call(actions.CHANGES, actions.ChangesRequest(), host_state.REQUEST_TIMEOUT_S)
+    except CommandError:
+        return PendingChanges(reload=(CONFIG,))  # it cannot read the installed file
+    has_failed = any(each.state is ChangeState.FAILED for each in status.resources.changes)
+    if found.reload or found.restart or found.unit_outdated or found.unit_restart:
+        return found
+    return PendingChanges(reload=(CONFIG,) * (has_failed or apply.has_dropin_problem(status)))
+
+
+def _check(
+    staged: Config, loaded: Config, edit: PendingChanges, change: HostChange, status: StatusReply | None
+) -> None:
+    # Only the scripts and the secret are taken from the staging directory.
+    final = loaded.nodes[0]
+    node = staged.nodes[0]._replace(path=final.path, data_dir=final.data_dir, log_file=final.log_file)
+    service = svcinstall.plan_service(loaded._replace(nodes=(node,)), SYSTEMD)
+    service = service._replace(holds_watchdog=bool(status) and "watchdog" not in edit.restart)
+    stops = {*rules.STOPS_ANY_CHANGE, *rules.STOPS_INSTALL} - {DefectKind.PROGRAM_MISSING}
+    if change.restarts or change.upgrades or not status or {*change.writes, *change.removes} - {CONFIG}:
+        stops |= rules.STOPS_START - {DefectKind.PROGRAM_MISSING}
+    if not status or {"watchdog", "takeover delay"} & {*edit.restart}:
+        stops.add(DefectKind.WATCHDOG_UNUSABLE)
+    if status:
+        apply.check_edit(loaded, edit, status)
+        reload_check.require_usable(service, [reload_check.EditedNode(node, edit, ())])
+    findings = rules.examine(service, [node], {*stops, DefectKind.HAZARD, DefectKind.FILE_TEMPORARY})
+    findings = [each._replace(key=_unstage(each.key)) for each in findings]
+    rules.refuse(findings, stops)
+    _, unit = installed_unit.find_unit(DEFAULT_CONFIG)
+    svcinstall.check_replacement(SYSTEMD, loaded, Overrides.of_unit(unit))
+    if unit:
+        hazards = [each for each in findings if each.kind is DefectKind.HAZARD]
+        rules.refuse(added_hazards.find_added_by_copy(service, hazards), {DefectKind.HAZARD})
+    else:
+        svcinstall.check_new_service(service, findings)
+
+
+def _check_program(program: HostProgram) -> None:
+    if program.path or program.version == __version__:
+        return
+    try:
+        host_state.run_briefly([*program.argv, "-c", os.path.join(_STAGED, CONFIG), "unit-check"])
+    except UsageError as error:
+        raise UsageError(
+            f"raftctl {program.version} refuses the file ({error}); deploy leaves a package alone, so first "
+            f"upgrade {program.argv[-1]} the way that it was installed"
+        ) from None

@@ -1,0 +1,187 @@
+"""What is on this host: its files, the record of the last deployment, its program and its daemon."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+import zipfile
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raftctl import actions, client, ipc
+from raftctl.cli.deploy import bootstrap
+from raftctl.cli.deploy.directory import ETC
+from raftctl.cli.deploy.messages import HostFacts, SiteFile
+from raftctl.cli.install import rolling_restart
+from raftctl.cli.install.svcinstall import PACKAGED_PROGRAM
+from raftctl.config import installed_unit
+from raftctl.config.locate import DEFAULT_CONFIG
+from raftctl.config.schema import Config
+from raftctl.observe.report import StatusReply
+from raftctl.storage.datadir import read_identity
+from raftctl.storage.disk_io import SYSTEM
+from raftctl.util import codec, node_states
+from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.fs import make_parents, write_atomic
+
+REQUEST_TIMEOUT_S = 15.0
+POLL_S = 0.1
+_RECORD = os.path.join(ETC, ".deployed")
+
+
+class DeployRecord(NamedTuple):
+    """The contents of /etc/raftctl/.deployed. Later releases read it, so each field has a default."""
+
+    deployment: str = ""
+    is_open: bool = False
+    written: tuple[
+        tuple[str, ...], ...
+    ] = ()  # (name, digest); a name occurs twice while it is being replaced
+    is_program_new: bool = False  # the daemon has yet to restart with it
+    # The rest describes the host before `deployment`.
+    base: str = ""
+    was_installed: bool = False
+    previous: dict[str, SiteFile] = {}  # noqa: RUF012 (never modified)
+    overwritten: tuple[str, ...] = ()
+    added_units: tuple[str, ...] = ()
+    running_units: tuple[str, ...] = ()
+    enabled_units: tuple[str, ...] = ()
+
+
+def read_record() -> DeployRecord:
+    file = read_file(_RECORD)
+    try:
+        return codec.decode(DeployRecord, json.loads(file.content)) if file else DeployRecord()
+    except ValueError:
+        raise UsageError(f"{_RECORD} is damaged; remove it, and deploy adopts the host again") from None
+
+
+def write_record(record: DeployRecord) -> None:
+    make_parents(_RECORD)
+    write_atomic(_RECORD, json.dumps(codec.encode(record)).encode())
+
+
+def read_file(name: str) -> SiteFile | None:
+    """Return the file `name` in /etc/raftctl, or None if there is none. Raises `OSError`."""
+    try:
+        with open(os.path.join(ETC, name), "rb") as file:
+            return SiteFile(file.read(), bool(os.fstat(file.fileno()).st_mode & 0o100))
+    except FileNotFoundError:
+        return None
+
+
+def entry_of(name: str, file: SiteFile) -> tuple[str, str]:
+    """Return the item of `DeployRecord.written` for a file."""
+    return name, hashlib.sha256(file.content).hexdigest()
+
+
+class HostProgram(NamedTuple):
+    """How to run the host's raftctl. `path` is its single file, or "" if deploy must leave it alone."""
+
+    argv: tuple[str, ...]
+    path: str
+    version: str  # "" if it is not installed
+
+
+def find_program() -> HostProgram:
+    _, unit = installed_unit.find_unit(DEFAULT_CONFIG)
+    argv = installed_unit.program_of(unit)
+    if not argv or installed_unit.missing_program(unit):
+        is_default_python = os.path.basename(sys.executable) == "python3"
+        default = bootstrap.SINGLE_FILE if is_default_python else bootstrap.WRAPPED_FILE
+        argv = [sys.executable, next(filter(os.path.exists, bootstrap.PROGRAMS), default)]
+    path = argv[-1]
+    if zipfile.is_zipfile(path) or (
+        path.startswith("/") and not (os.path.exists(path) and os.stat(path).st_size)
+    ):
+        version = None
+        with contextlib.suppress(OSError, KeyError, zipfile.BadZipFile), zipfile.ZipFile(path) as file:
+            version = re.search(rb'__version__ = "(.*)"', file.read("raftctl/version.py"))
+        own = "" if os.path.realpath(path) == PACKAGED_PROGRAM else os.path.realpath(path)
+        return HostProgram((argv[0], "-I", "-S", path), own, version[1].decode() if version else "")
+    argv = argv if unit else [path]
+    return HostProgram(tuple(argv), "", run_briefly([*argv, "version"]))
+
+
+def run_briefly(argv: Sequence[str]) -> str:
+    """Return the output of a command that changes nothing. Raises `UsageError` with its last error."""
+    try:
+        done = subprocess.run(
+            argv, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=60, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise UsageError(f"{' '.join(argv)} timed out") from None
+    if done.returncode:
+        raise UsageError(done.stderr.strip().rpartition("\n")[2].removeprefix("raftctl: "))
+    return done.stdout.strip()
+
+
+def load_installed() -> Config | None:
+    """Return the configuration in /etc/raftctl, or None if it is missing or invalid."""
+    with contextlib.suppress(UsageError):
+        return rolling_restart.load_own(DEFAULT_CONFIG, as_root=True)
+    return None
+
+
+def _find_data_dirs(installed: Config | None) -> tuple[str, ...]:
+    _, unit = installed_unit.find_unit(DEFAULT_CONFIG)
+    return (
+        *installed_unit.data_dirs_of(unit),
+        *(node.data_dir for node in (installed.nodes if installed else ())),
+    )
+
+
+def find_daemon() -> client.Daemon:
+    return client.find(client.Selection(DEFAULT_CONFIG))
+
+
+def ask_status() -> StatusReply | None:
+    """Return the daemon's status, or None if none is running. Raises `RaftctlError` if it does not answer."""
+    end_s = time.monotonic() + REQUEST_TIMEOUT_S
+    data_dirs = _find_data_dirs(load_installed())
+    while any(map(ipc.has_supervisor, data_dirs)):
+        try:
+            return find_daemon().call(actions.STATUS, actions.StatusRequest(), REQUEST_TIMEOUT_S)
+        except RaftctlError as error:
+            if time.monotonic() >= end_s:
+                raise RaftctlError(f"raftctl is running, but does not answer: {error}") from None
+        time.sleep(POLL_S)
+    return None
+
+
+def is_active(status: StatusReply) -> bool:
+    if status.pause:
+        return status.pause.runs_at == status.state.address
+    return status.state.state == node_states.LEADER
+
+
+def survey(secret_name: str) -> HostFacts:
+    record = read_record()
+    installed = load_installed()
+    secret = read_file(secret_name) if secret_name else None
+    identities = filter(None, (read_identity(SYSTEM, path) for path in _find_data_dirs(installed)))
+    facts = HostFacts(
+        secret=secret.content if secret else b"",
+        cluster_id=next((identity.cluster_id for identity, _ in identities), ""),
+        members=tuple(map(str, installed.nodes[0].cluster_nodes)) if installed else (),
+        deployment=record.deployment,
+        base=record.base if record.was_installed else None,
+        is_open=record.is_open,
+    )
+    status = ask_status()
+    if status is None:
+        return facts
+    return facts._replace(
+        members=() if status.state.removed else tuple(row.address for row in status.members),
+        voters=tuple(row.address for row in status.members if row.is_voter),
+        connected=tuple(row.address for row in status.members if not row.problem),
+        is_running=True,
+        is_active=is_active(status),
+        is_paused=bool(status.pause),
+    )

@@ -1,0 +1,295 @@
+"""Carries out the steps of a deployment on this host. Each can be repeated.
+
+The work is done by the host's own program: `svcinstall`, `apply`, `svcrestart` and `transfer`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import os
+import subprocess
+import threading
+import time
+import zipfile
+from collections.abc import Sequence
+from typing import Callable
+
+from raftctl import actions
+from raftctl.cli.deploy import bootstrap, host_state
+from raftctl.cli.deploy.directory import ETC
+from raftctl.cli.deploy.host_check import SYSTEMD, StagedFiles, find_running
+from raftctl.cli.deploy.host_state import DeployRecord, ask_status, entry_of, read_record, write_record
+from raftctl.cli.deploy.messages import CONFIG, SiteFile, StepKind
+from raftctl.cli.install import dropin_files, pyz, rolling_restart
+from raftctl.cli.install.systemd_host import remove_file, run_systemctl, write_file
+from raftctl.cli.install.unit_file import Overrides
+from raftctl.config import installed_unit
+from raftctl.config.locate import DEFAULT_CONFIG
+from raftctl.failover.model import ChangeState
+from raftctl.net.permissions import find_user
+from raftctl.net.protocol import CommandError
+from raftctl.observe.report import StatusReply
+from raftctl.observe.restart_recovery import can_take_over, is_serving
+from raftctl.resources.systemd import dropins
+from raftctl.util.errors import RaftctlError, TimedOut, not_none
+from raftctl.util.fs import make_parents, sync_directory, write_atomic
+from raftctl.util.installation import single_file
+
+Say = Callable[[str], None]
+
+_COMMAND_TIMEOUT_S = 3600.0
+# A replaced host waits for 28 s by default before it takes a dead member's place.
+_SETTLE_S = 60.0
+# Long enough for an election, for a check to pass, and for the members to exchange their reports.
+_ELECTION_S = 8.0
+_SUCCESSOR_S = 30.0
+_REPORTS_S = 3.0
+
+
+def _wait_until(condition: Callable[[StatusReply], bool], limit_s: float) -> bool:
+    end_s = time.monotonic() + limit_s
+    while not ((status := ask_status()) and condition(status)):
+        if time.monotonic() >= end_s:
+            return False
+        time.sleep(host_state.POLL_S)
+    return True
+
+
+def _run(argv: Sequence[str], say: Say) -> None:
+    """Pass on the output of a command as it comes. If it fails, raise its last message instead."""
+    message = ""
+    with subprocess.Popen(
+        argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
+    ) as process:
+        timer = threading.Timer(_COMMAND_TIMEOUT_S, process.kill)
+        timer.start()
+        for line in not_none(process.stdout):
+            message = line.rstrip().removeprefix("raftctl: ")
+            if not message.startswith("next, run: "):
+                say(message)
+    timer.cancel()
+    if process.returncode:
+        # The advice after the cause is for an operator on this host.
+        raise RaftctlError(message.partition("; ")[0] or f"{argv[-1]} failed")
+
+
+def conclude(expected: Sequence[str], say: Say) -> None:
+    """Print the status. Raises `TimedOut` unless the cluster serves, and has the voters `expected`."""
+
+    def is_settled(status: StatusReply) -> bool:
+        voters = {row.address for row in status.members if row.is_voter and not row.problem}
+        return voters >= set(expected) and bool(status.pause or any(map(is_serving, status.members)))
+
+    is_ready = not expected or _wait_until(is_settled, _ELECTION_S)
+    if not is_ready:
+        say("waiting for a leader, and for all hosts to join")
+        is_ready = _wait_until(is_settled, _SETTLE_S)
+    if expected:
+        _wait_until(lambda status: not status.problems, _REPORTS_S)
+    _run([*host_state.find_program().argv, "status"], say)
+    if not is_ready:
+        raise TimedOut("the files are deployed, but the cluster is not ready; the status above says why")
+
+
+class StepRunner:
+    def __init__(self, staged: StagedFiles, say: Say) -> None:
+        self._staged = staged
+        self._say = say
+
+    def run(self, kind: StepKind, target: str) -> None:
+        """Raises `RaftctlError` or `OSError`."""
+        steps: dict[StepKind, Callable[[], None]] = {
+            StepKind.SAVE: self._save,
+            StepKind.UPGRADE: lambda: self._update(with_files=False),
+            StepKind.TRY: self._try,
+            StepKind.CONFIRM: self._confirm,
+            StepKind.MOVE: lambda: self._move(target),
+            StepKind.REVIVE: self._revive,
+            StepKind.FINISH: self._finish,
+        }
+        steps.get(kind, self._update)()
+
+    def _raftctl(self, *arguments: str) -> None:
+        _run([*self._staged.program.argv, *arguments], self._say)
+
+    def _save(self) -> None:
+        """Record what a rollback restores. An unfinished deployment is not worth going back to."""
+        staged = self._staged
+        record = read_record()
+        names = {*staged.files, *staged.change.removes} - {staged.secret_name}
+        if record.is_open:
+            names -= {*record.previous, *(name for name, _ in record.written)}
+        else:
+            record = DeployRecord(
+                written=record.written,
+                is_program_new=record.is_program_new,
+                base=record.deployment,
+                was_installed=bool(installed_unit.find_unit(DEFAULT_CONFIG)[1]),
+            )
+        added = [unit for unit in staged.added_units if unit not in record.added_units]
+        # A unit's parts are disabled with it, and so is a wrapper such as postgresql.service.
+        related = [*dropins.find_managed(staged.loaded.service_name, added)]
+        related += [f"{unit.partition('@')[0]}.service" for unit in added if "@" in unit]
+        found = {name: file for name in sorted(names) if (file := host_state.read_file(name))}
+        adopted = [
+            entry_of(name, file) for name, file in staged.files.items() if name not in staged.change.writes
+        ]
+        write_record(
+            record._replace(
+                deployment=staged.deployment,
+                is_open=True,
+                written=tuple(dict.fromkeys((*record.written, *adopted))),
+                previous={**record.previous, **found},
+                overwritten=(*record.overwritten, *staged.change.conflicts),
+                added_units=(*record.added_units, *added),
+                running_units=(*record.running_units, *find_running(added)),
+                enabled_units=(*record.enabled_units, *dropin_files.find_enabled(SYSTEMD, related)),
+            )
+        )
+
+    def _write_files(self) -> None:
+        staged = self._staged
+        # The configuration goes last, because it may name the others.
+        names = sorted(staged.change.writes, key=lambda name: name == CONFIG)
+        files = {
+            name: staged.files[name] for name in names if host_state.read_file(name) != staged.files[name]
+        }
+        if not files:
+            return
+        record = read_record()
+        entries = [entry_of(name, file) for name, file in files.items()]
+        write_record(record._replace(written=(*record.written, *entries)))
+        for name, file in files.items():
+            self._write_file(name, file)
+        write_record(record._replace(written=(*(e for e in record.written if e[0] not in files), *entries)))
+
+    def _write_file(self, name: str, file: SiteFile) -> None:
+        path = os.path.join(ETC, name)
+        user = find_user(self._staged.loaded.user or "root")
+        owner = (0, user.pw_gid if user.pw_uid else 0)
+        mode = (0o750 if file.is_executable else 0o640) & (0o777 if user.pw_uid else 0o700)
+        if name == self._staged.secret_name:
+            owner = (user.pw_uid, owner[1])
+            mode = 0o600
+        elif name == CONFIG and (not os.path.exists(path) or os.stat(path).st_mode & 0o004):
+            mode |= 0o044  # unless the operator has hidden it
+        make_parents(path)
+        temporary = os.path.join(os.path.dirname(path), ".deploying")
+        write_atomic(temporary, file.content, mode)
+        os.chown(temporary, *owner)
+        os.replace(temporary, path)
+        sync_directory(os.path.dirname(path))
+
+    def _install_program(self) -> None:
+        program = self._staged.program
+        write_record(read_record()._replace(is_program_new=True))
+        with open(not_none(single_file()), "rb") as file, zipfile.ZipFile(file) as archive:
+            name = "raftctl/version.pyc"
+            is_compiled = name in archive.namelist() and archive.read(name)[:4] == importlib.util.MAGIC_NUMBER
+            file.seek(0)
+            write_file(program.path, file.read() if is_compiled else pyz.archive(compiled=True), 0o755)
+        if program.path == bootstrap.WRAPPED_FILE and not os.path.lexists(bootstrap.SINGLE_FILE):
+            write_file(
+                bootstrap.SINGLE_FILE, f'#!/bin/sh\nexec {" ".join(program.argv)} "$@"\n'.encode(), 0o755
+            )
+
+    def _update(self, *, with_files: bool = True) -> None:
+        """Bring the program, the files and the service up to date, by whatever that takes."""
+        change = self._staged.change
+        if change.installs:
+            self._install_program()
+        if with_files:
+            self._write_files()
+        if (change.restarts or change.upgrades) and self._is_cut_off():
+            self._say("this host has no quorum to lose, so it restarts at once")
+            run_systemctl(SYSTEMD, ["stop", f"{self._staged.loaded.service_name}.service"])
+        is_running = ask_status() is not None
+        if is_running and not self._staged.deployment:
+            self._release_restart_lock()
+        if change.upgrades or not is_running:
+            overrides = Overrides.of_unit(installed_unit.find_unit(DEFAULT_CONFIG)[1])
+            options = [
+                *["--hardened"] * overrides.hardened,
+                *[f"--run-as={overrides.run_as}"] * bool(overrides.run_as),
+            ]
+            self._raftctl("svcinstall", "--now", *options)
+            if is_running:
+                self._raftctl("svcrestart")
+            if (record := read_record()).is_program_new:
+                write_record(record._replace(is_program_new=False))
+        if is_running and with_files:
+            self._raftctl("apply")
+
+    def _release_restart_lock(self) -> None:
+        """A host keeps it after a failed restart, to stop the very change that is now being rolled back."""
+        with contextlib.suppress(CommandError):  # it is free, or `apply` will say why there is no leader
+            request = actions.DeleteRequest(rolling_restart.LOCK_KEY)
+            host_state.find_daemon().call(actions.DELETE, request, _REPORTS_S)
+
+    def _is_cut_off(self) -> bool:
+        """Return True if no leader could grant the restart lock, and a restart would lose nothing."""
+
+        def has_stake(status: StatusReply) -> bool:
+            has_quorum = status.state.leader or status.voters_reachable >= status.voters_needed
+            return bool(has_quorum or not status.members or status.resources.frozen)
+
+        return ask_status() is not None and not _wait_until(has_stake, _ELECTION_S)
+
+    def _try(self) -> None:
+        self._write_files()
+        self._raftctl("apply", *["--no-restart"] * self._staged.change.restarts)
+        status = ask_status()
+        # The daemon tests a changed command, but does not notice that its script has changed.
+        for name in (
+            self._staged.edited_probes if status and not (status.pause or status.resources.changes) else ()
+        ):
+            try:
+                self._raftctl("hook", "test", name)
+            except RaftctlError:
+                raise RaftctlError(f"the edited script of the {name} fails") from None
+
+    def _confirm(self) -> None:
+        def is_released(status: StatusReply) -> bool:
+            return all(each.state is not ChangeState.BLOCKED for each in status.resources.changes)
+
+        _wait_until(is_released, _ELECTION_S)
+        self._try()
+
+    def _move(self, target: str) -> None:
+        def is_ready(status: StatusReply) -> bool:
+            return any(row.address == target and can_take_over(row) for row in status.members)
+
+        _wait_until(is_ready, _SUCCESSOR_S)
+        try:
+            self._raftctl("transfer", target)
+        except RaftctlError:
+            self._say("the resources stay here, so the units restart")
+
+    def _revive(self) -> None:
+        record = read_record()
+        guarded = dropins.read_installed(SYSTEMD.units, self._staged.loaded.service_name)
+        if left := [unit for unit in record.added_units if unit in guarded]:
+            raise RaftctlError(f"raftctl still manages {', '.join(left)}; see: raftctl status")
+        if record.running_units:
+            run_systemctl(SYSTEMD, ["start", "--", *record.running_units])
+
+    def _finish(self) -> None:
+        staged = self._staged
+        record = read_record()
+        status = ask_status()
+        # A hook or a unit whose removal is deferred still needs its files.
+        is_deferred = bool(status and (status.resources.changes or status.pause))
+        removed = () if is_deferred else staged.change.removes
+        for name in removed:
+            remove_file(os.path.join(ETC, name))
+            with contextlib.suppress(OSError):  # it is not empty
+                os.removedirs(os.path.dirname(os.path.join(ETC, name)))
+        if not staged.deployment:
+            if record.enabled_units:
+                run_systemctl(SYSTEMD, ["enable", "--", *record.enabled_units])
+            removed += record.overwritten
+            record = DeployRecord(record.base, written=record.written, is_program_new=record.is_program_new)
+        write_record(
+            record._replace(is_open=False, written=tuple(e for e in record.written if e[0] not in removed))
+        )

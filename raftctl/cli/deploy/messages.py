@@ -1,0 +1,110 @@
+"""The lines of JSON that the command and its agents exchange. Both ends always run the same program."""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple, Optional, Union
+
+from raftctl.util import codec
+
+CONFIG = "config.json"
+# The command sends an empty line this often, so that an agent can tell a slow operator from a lost one.
+HEARTBEAT_S = 0.5
+
+
+class SiteFile(NamedTuple):
+    content: bytes
+    is_executable: bool = False
+
+
+class Survey(NamedTuple):
+    """Asks for `HostFacts`. `secret_name` is the secret's file in /etc/raftctl, or "" if it is not there."""
+
+    secret_name: str
+
+
+class HostFacts(NamedTuple):
+    """What a host is, whatever the directory says. Other hosts are given by their addresses."""
+
+    secret: bytes = b""
+    cluster_id: str = ""
+    members: tuple[str, ...] = ()  # as the daemon knows them, or else as the installed file lists them
+    voters: tuple[str, ...] = ()
+    connected: tuple[str, ...] = ()
+    is_running: bool = False
+    is_active: bool = False  # it leads or, in a pause, has the resources
+    is_paused: bool = False
+    deployment: str = ""  # the digest of the directory that was deployed last
+    base: Optional[str] = None  # the one that a rollback would restore; None if there are no such files
+    is_open: bool = False  # that deployment has not finished
+
+
+class Stage(NamedTuple):
+    """Checks `files` on the host of `address`, and keeps them for the steps. None: the previous files."""
+
+    address: str
+    deployment: str
+    files: Optional[dict[str, SiteFile]]
+
+
+class HostChange(NamedTuple):
+    """What the staged files and this program would change on a host."""
+
+    writes: tuple[str, ...] = ()
+    removes: tuple[str, ...] = ()
+    conflicts: tuple[str, ...] = ()  # those of `writes` whose content on the host is not from a deployment
+    version: str = ""  # of the installed program
+    is_foreign: bool = False  # the program is a package's, or is not a single file
+    installs: bool = False  # the program would be written
+    upgrades: bool = False  # the daemon must restart for another program
+    applies: bool = False  # `apply` may have something to do
+    restarts: bool = False  # and that may include a restart
+    has_trial: bool = False  # the active host can test something that is new
+    ran_before: tuple[str, ...] = ()  # the units that the deployment adds, and that ran here without it
+
+
+class StepKind(enum.Enum):
+    """Each value has the words for a dry run, and for the step itself."""
+
+    SAVE = "save the previous files", "saving the previous files"
+    UPGRADE = "upgrade raftctl", "upgrading raftctl"
+    TRY = "try the change", "trying the change"
+    START = "start raftctl", "starting raftctl"
+    APPLY = "apply the change", "applying the change"
+    RESTART = "restart raftctl", "restarting raftctl"
+    CONFIRM = "confirm the change", "confirming the change"
+    MOVE = "move the resources away", "moving the resources away"
+    REVIVE = "start the units that ran before", "starting the units that ran before"
+    FINISH = "finish", "finishing"
+
+
+class Perform(NamedTuple):
+    """Carries out the `StepKind` with this name. `target` is the address to which MOVE moves."""
+
+    step: str
+    target: str = ""
+
+
+class Conclude(NamedTuple):
+    """Prints the status, once the cluster serves and has the voters `expected`."""
+
+    expected: tuple[str, ...]
+
+
+class Progress(NamedTuple):
+    """A line of output. Any number of them precede a reply."""
+
+    text: str
+
+
+class Outcome(NamedTuple):
+    """The reply to a step, and to any request that has failed."""
+
+    exit_status: int = 0
+    error: str = ""
+
+
+AgentRequest = Union[Survey, Stage, Perform, Conclude]
+AgentReply = Union[HostFacts, HostChange, Progress, Outcome]
+REQUESTS: codec.Tagged[AgentRequest] = codec.Tagged(AgentRequest)
+REPLIES: codec.Tagged[AgentReply] = codec.Tagged(AgentReply)

@@ -1,0 +1,184 @@
+"""`deploy` against real daemons, behind stand-ins for ssh, sudo and systemctl."""
+
+import contextlib
+import os
+import pty
+import signal
+
+import pytest
+from support.keys import KEY_B, write_secret
+from support.namespaces import Network, unavailable_reason
+from support.ssh_hosts import SshHosts, write
+
+from raftctl.util.exit_status import NO, NOT_ALLOWED, UNREACHABLE, USAGE
+
+PASS = "#!/bin/sh\nexit 0\n"
+FAIL = "#!/bin/sh\nexit 1\n"
+SUDO = """#!/bin/sh
+for attempt in 1 2 3; do
+    printf %s "$3" >&2
+    read -r password && [ "$password" = 'pass word' ] && shift 4 && exec "$@"
+    echo 'Sorry, try again.' >&2
+done
+echo 'sudo: 3 incorrect password attempts' >&2
+"""
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    if reason := unavailable_reason() or ("" if os.path.exists("/usr/bin/python3") else "no system Python"):
+        pytest.skip(reason)
+    with Network(3) as network, contextlib.closing(SshHosts(tmp_path, network)) as hosts:
+        yield hosts
+
+
+def read_until(process, text):
+    assert any(text in line for line in process.stdout), f"no line has {text!r}"
+
+
+def refuse(hosts, *options, status, says):
+    before = hosts.read_all()
+    text = hosts.deploy(*options, status=status)
+    assert says in text and text.endswith("nothing was changed\n")
+    assert hosts.read_all() == before
+
+
+def test_a_first_installation_needs_only_the_configuration(hosts):
+    server, _, witness = hosts.names
+    write(hosts.site / "a $(b) 'c'.sh", PASS, 0o755)
+    write(hosts.site / "h1.fence", "password")
+    assert "would start raftctl" in hosts.deploy("--dry-run")
+    assert not (hosts.site / "secret").exists() and not hosts.etc(server).exists()
+    assert not os.listdir(hosts.top / server / "usr/local/bin")
+
+    assert "3 of 3 voters, no problems" in hosts.deploy()
+    modes = {path.name: path.stat().st_mode & 0o777 for path in hosts.etc(server).iterdir()}
+    private = dict.fromkeys((".deployed", "secret", "h1.fence"), 0o600)
+    assert modes == {"config.json": 0o644, "a $(b) 'c'.sh": 0o700, **private}
+    assert hosts.read_all()[witness] == {n: (hosts.site / n).read_bytes() for n in ("config.json", "secret")}
+    assert all(line.endswith(" sh") for line in (hosts.top / "ssh.log").read_text().splitlines())
+
+    # A second operator has no secret, and a new one would lock the members out.
+    (hosts.site / "secret").unlink()
+    assert "nothing to deploy" in hosts.deploy()
+    assert (hosts.site / "secret").read_bytes() == hosts.read_all()[server]["secret"]
+    write_secret(hosts.site / "secret", KEY_B)
+    refuse(hosts, "--overwrite", status=USAGE, says="would lock out")
+
+
+def test_a_failure_on_one_host_changes_none(hosts):
+    first, second, _ = hosts.names
+    hosts.deploy()
+    hosts.configure(fence="/etc/raftctl/up.sh")
+    write(hosts.site / f"hosts/{first}/up.sh", PASS, 0o755)
+    refuse(
+        hosts,
+        status=USAGE,
+        says=f'{second}: /etc/raftctl/config.json: "fence": /etc/raftctl/up.sh',
+    )
+    write(hosts.site / "up.sh", PASS.replace("\n", "\r\n"), 0o755)
+    refuse(hosts, status=USAGE, says="Windows")
+
+    write(hosts.site / "up.sh", PASS, 0o755)
+    write(hosts.etc(second) / "up.sh", "edited by hand")
+    refuse(hosts, status=NO, says=f"{second}: /etc/raftctl/up.sh")
+    (hosts.top / second / "down").touch()
+    refuse(hosts, status=UNREACHABLE, says=f"--skip {second}")
+    hosts.deploy("--skip", second)
+    (hosts.top / second / "down").unlink()
+    assert "no problems" in hosts.deploy("--overwrite")
+    assert hosts.read_all()[first] == hosts.read_all()[second]
+
+    # What --overwrite has replaced comes back, and is protected again.
+    hosts.deploy("--rollback")
+    assert "up.sh" not in hosts.read_all()[first]
+    assert hosts.read_all()[second]["up.sh"] == b"edited by hand"
+    refuse(hosts, "--rollback", status=NO, says="no deployment to roll back")
+    refuse(hosts, status=NO, says=f"{second}: /etc/raftctl/up.sh")
+
+
+def test_a_failed_trial_restores_the_previous_files(hosts):
+    write(hosts.site / "check.sh", PASS, 0o755)
+    hosts.configure(check="check.sh", events={"leader": "true"})
+    hosts.deploy()
+    before = hosts.read_all()
+    term = hosts.status()["state"]["term"]
+    write(hosts.site / "new.sh", FAIL, 0o755)
+    hosts.configure(check={"run": "new.sh", "interval": "200 ms"}, http="127.0.0.1:9080")
+    assert "the previous files were restored" in hosts.deploy(status=NO)
+    assert hosts.read_all() == before
+
+    hosts.configure(check="check.sh", http=None)
+    write(hosts.site / "check.sh", FAIL, 0o755)
+    assert "the edited script of the check fails" in hosts.deploy(status=NO)
+    assert hosts.read_all() == before
+    assert hosts.status()["state"]["term"] == term
+
+
+def test_a_repeated_command_finishes_a_restart_and_then_removes_a_file(hosts):
+    server = hosts.names[0]
+    write(hosts.site / "old.sh", PASS)
+    hosts.deploy()
+    before = hosts.read_all()
+    term = hosts.status()["state"]["term"]
+    write(hosts.etc(server) / "redis-agent", "from a recipe")
+    (hosts.site / "old.sh").unlink()
+    hosts.configure(**{"takeover delay": "4 s"})
+    with hosts.start() as process:
+        read_until(process, "once no other host is restarting")
+        process.kill()
+    assert "no problems" in hosts.deploy()
+    assert sorted(hosts.read_all()[server]) == ["config.json", "redis-agent", "secret"]
+    assert hosts.status()["state"]["term"] == term + 1
+
+    (hosts.etc(server) / "redis-agent").unlink()
+    hosts.deploy("--rollback")
+    assert hosts.read_all() == before
+
+
+def test_a_second_operator_is_refused(hosts):
+    hosts.deploy()
+    write(hosts.site / "check.sh", f"#!/bin/sh\nuntil [ -e {hosts.top}/go ]; do sleep 0.1; done\n", 0o755)
+    hosts.configure(check={"run": "check.sh", "timeout": "2 min"})
+    with hosts.start() as process:
+        try:
+            read_until(process, "reloaded raftctl")
+            refuse(hosts, status=NO, says="another deploy is running")
+        finally:
+            (hosts.top / "go").touch()
+        read_until(process, "3 of 3 voters")
+
+
+def test_an_interrupted_rotation_is_resumed_without_an_election(hosts):
+    hosts.deploy()
+    old = (hosts.site / "secret").read_bytes()
+    term = hosts.status()["state"]["term"]
+    with hosts.start("--rotate-secret") as process:
+        read_until(process, "present the new key")
+        read_until(process, "reloaded raftctl")
+        process.send_signal(signal.SIGINT)
+    assert "no problems" in hosts.deploy()
+    new = (hosts.site / "secret").read_bytes()
+    assert {files["secret"] for files in hosts.read_all().values()} == {new}
+    assert new != old and new.count(b"BEGIN CERTIFICATE") == 1
+    assert sorted(os.listdir(hosts.site)) == ["config.json", "secret"]
+    assert hosts.status()["state"]["term"] == term
+
+
+def test_sudo_gets_its_password_from_the_terminal(hosts):
+    for name in hosts.names[:2]:
+        write(hosts.top / name / "usr/local/sbin/id", "#!/bin/sh\necho 1000\n", 0o755)
+        write(hosts.top / name / "usr/local/sbin/sudo", SUDO, 0o755)
+    refuse(hosts, status=NOT_ALLOWED, says="no terminal")
+    keyboard, terminal = pty.openpty()
+    with hosts.start("--dry-run", stdin=terminal) as process:
+        for prompt, typed in ((":", "wrong"), ("(try again):", "pass word"), ("(Enter for the same):", "")):
+            seen = ""
+            while not seen.endswith(prompt):
+                seen += (character := process.stdout.read(1))
+                assert character, seen
+            os.write(keyboard, f"{typed}\n".encode())
+        read_until(process, "would finish")
+    os.close(keyboard)
+    os.close(terminal)
+    assert process.returncode == 0

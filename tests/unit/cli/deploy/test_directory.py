@@ -1,0 +1,109 @@
+"""Which files of the operator's directory each host gets."""
+
+import json
+import os
+import socket
+
+import pytest
+
+from raftctl.cli.deploy.directory import read_directory
+from raftctl.cli.deploy.messages import SiteFile
+from raftctl.util.errors import UsageError
+
+CONFIG = {"clusterNodes": ["h1", "h2:8090"], "witness": "h3"}
+
+
+@pytest.fixture
+def read(tmp_path, monkeypatch):
+    monkeypatch.setattr(socket, "getaddrinfo", lambda host, *_, **__: pytest.fail(f"resolved {host}"))
+
+    def read(files=(), **keys):
+        for name, text in {"config.json": json.dumps({**CONFIG, **keys}), **dict(files)}.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text)
+        return read_directory(str(tmp_path))
+
+    return read
+
+
+def test_version_control_backups_and_the_secret_are_not_among_the_files(read):
+    names = (".git/config", "config.json~", "#a#", "a.sh.bak", "lib/.a.swp", "secret", "lib/a b.sh")
+    site = read(dict.fromkeys(names, ""))
+    assert site.addresses == {"h1": "tcp://h1:8089", "h2": "tcp://h2:8090", "h3": "tcp://h3:8089"}
+    assert sorted(site.files["h1"]) == ["config.json", "lib/a b.sh"]
+
+
+def test_a_link_is_followed_and_a_file_keeps_its_run_bit(read, tmp_path):
+    (tmp_path / ".target").write_text("text")
+    (tmp_path / ".target").chmod(0o755)
+    (tmp_path / "link").symlink_to(".target")
+    assert read().files["h1"]["link"] == SiteFile(b"text", is_executable=True)
+
+
+def test_a_hosts_directory_overrides_files_for_that_host(read):
+    site = read({"a": "shared", "hosts/h2/a": "own", "hosts/h3/b": "own"})
+    found = {
+        host: {n: f.content for n, f in files.items() if len(n) == 1} for host, files in site.files.items()
+    }
+    assert found == {"h1": {"a": b"shared"}, "h2": {"a": b"own"}, "h3": {"b": b"own"}}
+
+
+@pytest.mark.parametrize(
+    "role", [{}, {"witness": "h4", "clusterNodes": ["h1", "h3"], "priorities": {"h3": 0}}]
+)
+def test_a_witness_gets_only_what_its_alert_needs(read, role):
+    files = {
+        "alert.sh": "# see h1.fence\ncurl -H @/etc/raftctl/hook.token -d @/etc/raftctl/config.json",
+        **dict.fromkeys(("hook.token", "token", "off.sh", "h1.fence", "redis.password", "up.sh"), ""),
+    }
+    site = read(files, alert="sh /etc/raftctl/alert.sh", fence="off.sh", events={"leader": "up.sh"}, **role)
+    assert sorted(site.files["h3"]) == ["alert.sh", "config.json", "hook.token"]
+    assert len(site.files["h1"]) == len(files) + 1
+
+
+def test_the_digest_follows_every_file_but_the_secret(read):
+    digests = [
+        read(files).digest for files in ({}, {"secret": "x"}, {"hosts/h1/a": "1"}, {"hosts/h1/a": "2"})
+    ]
+    assert digests[0] == digests[1] and len(set(digests)) == 3
+
+
+@pytest.mark.parametrize(
+    ("keys", "name", "is_needed"),
+    [
+        ({}, "secret", True),
+        ({"insecure": True}, "secret", False),
+        ({"secret file": "/etc/raftctl/key.pem"}, "key.pem", True),
+        ({"secretFile": "/etc/ssl/raftctl.pem"}, "", False),
+    ],
+)
+def test_the_configuration_says_where_the_secret_is(read, keys, name, is_needed):
+    site = read(**keys)
+    assert (site.secret_name, site.needs_secret) == (name, is_needed)
+
+
+@pytest.mark.parametrize(
+    ("files", "keys", "message"),
+    [
+        ({}, {"moniter": "true"}, 'unknown key "moniter"'),
+        ({}, {"address": "h1"}, 'no "address"'),
+        ({"config.json": '{"clusterNode": ["h1"]}'}, {}, 'unknown key "clusterNode"'),
+        ({"hosts/h9/a": ""}, {}, "hosts/h9/a"),
+        ({"hosts/h1": ""}, {}, "hosts/h1"),
+        ({"hosts/h1/secret": ""}, {}, "the same secret"),
+        ({"hosts/h1/config.json": "{"}, {}, "hosts/h1/config.json: line 1"),
+        ({str(number): "" for number in range(300)}, {}, "more than 200 files"),
+    ],
+)
+def test_a_mistake_in_the_directory_is_named(read, files, keys, message):
+    with pytest.raises(UsageError, match=message):
+        read(files, **keys)
+
+
+@pytest.mark.parametrize(
+    "make", [os.mkfifo, lambda path: path.symlink_to("gone"), lambda path: path.symlink_to(".")]
+)
+def test_what_is_not_a_file_is_refused(read, tmp_path, make):
+    make(tmp_path / "odd")
+    with pytest.raises(UsageError, match="odd"):
+        read()
