@@ -62,6 +62,7 @@ class World:
                 "config": self.config,
                 "node": None,
                 "dry_run": False,
+                "no_restart": False,
                 "now": False,
                 "force": False,
                 "diff": False,

@@ -178,7 +178,7 @@ def test_sudo_gets_its_password_from_the_terminal(hosts):
                 seen += (character := process.stdout.read(1))
                 assert character, seen
             os.write(keyboard, f"{typed}\n".encode())
-        read_until(process, "would finish")
+        read_until(process, "would start raftctl")
     os.close(keyboard)
     os.close(terminal)
     assert process.returncode == 0

@@ -22,11 +22,11 @@ from raftctl.cli.deploy.messages import (
     REQUESTS,
     AgentReply,
     Conclude,
-    Outcome,
-    Progress,
+    OutputLine,
     Stage,
     StepKind,
-    Survey,
+    StepOutcome,
+    TakeSurvey,
 )
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.util.errors import RaftctlError, TimedOut, not_none
@@ -48,18 +48,18 @@ def serve() -> None:
     try:
         lock = _take_lock()
     except RaftctlError as error:
-        _send(Outcome(error.exit_status, str(error)))
+        _send(StepOutcome(error.exit_status, str(error)))
         return
     lines: queue.Queue[bytes] = queue.Queue(2)
     threading.Thread(target=_read_lines, args=(lock, lines), daemon=True).start()
-    _send(Outcome())
+    _send(StepOutcome())
     secret_name = ""
     staged = None
     while line := lines.get():
         request = REQUESTS.decode(json.loads(line))
-        reply: AgentReply = Outcome()
+        reply: AgentReply = StepOutcome()
         try:
-            if isinstance(request, Survey):
+            if isinstance(request, TakeSurvey):
                 secret_name = request.secret_name
                 reply = host_state.survey(secret_name)
             elif isinstance(request, Stage):
@@ -70,9 +70,9 @@ def serve() -> None:
             else:
                 host_steps.StepRunner(not_none(staged), _say).run(StepKind[request.step], request.target)
         except RaftctlError as error:
-            reply = Outcome(error.exit_status, str(error))
+            reply = StepOutcome(error.exit_status, str(error))
         except OSError as error:
-            reply = Outcome(NO, f"{error.filename or 'cannot write a file'}: {reason(error)}")
+            reply = StepOutcome(NO, f"{error.filename or 'cannot write a file'}: {reason(error)}")
         _send(reply)
 
 
@@ -84,7 +84,7 @@ def _send(reply: AgentReply) -> None:
 
 
 def _say(text: str) -> None:
-    _send(Progress(text))
+    _send(OutputLine(text))
 
 
 def _take_lock() -> int:

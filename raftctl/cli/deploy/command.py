@@ -18,13 +18,13 @@ from raftctl.cli.deploy.messages import (
     AgentRequest,
     Conclude,
     HostChange,
-    HostFacts,
-    Outcome,
+    HostSurvey,
     Perform,
     SiteFile,
     Stage,
     StepKind,
-    Survey,
+    StepOutcome,
+    TakeSurvey,
 )
 from raftctl.cli.deploy.plan import AllChanges, AllFacts, DeployStep
 from raftctl.cli.deploy.session import AgentSession, OwnProgram
@@ -47,7 +47,7 @@ def run(options: argparse.Namespace) -> int:
     reject_options(options, ["config", "node"], "deploy", "it takes the file config.json in DIR")
     if options.rotate_secret and options.rollback:
         raise UsageError("--rotate-secret cannot be used with --rollback")
-    site = read_directory(options.directory)
+    site = read_directory(options.dir)
     skipped = [host.lower() for host in options.skip or ()]
     hosts = [host for host in site.addresses if host not in skipped]
     if not hosts or not site.addresses.keys() >= set(skipped):
@@ -126,7 +126,7 @@ class _Deployment:
         if self._options.rollback:
             with _adding(_REPEAT):
                 self._perform(steps)
-            output.report(f"{self._site.path} keeps the edit, so the next deploy applies it again")
+            output.report(f"a rollback leaves the edit in {self._site.path}; undo it before the next deploy")
         else:
             self._deploy(facts, secrets[0])
             self._rotate(secrets[1:])
@@ -136,7 +136,9 @@ class _Deployment:
             expected = tuple(self._site.addresses[host] for host in self._sessions if self._has_steps)
             host = max(facts, key=lambda host: facts[host].is_running)
             request = Conclude(expected)
-            _on_all([host], lambda host: self._sessions[host].call(request, Outcome, lambda t: _show("", t)))
+            _on_all(
+                [host], lambda host: self._sessions[host].call(request, StepOutcome, lambda t: _show("", t))
+            )
 
     def _connect(self) -> None:
         _on_all(self._sessions, lambda host: self._sessions[host].connect())
@@ -154,8 +156,8 @@ class _Deployment:
         return self._sessions[host].call(request, reply, functools.partial(_show, host))
 
     def _survey(self) -> AllFacts:
-        request = Survey(self._site.secret_name)
-        facts = _on_all(self._sessions, lambda host: self._call(host, request=request, reply=HostFacts))
+        request = TakeSurvey(self._site.secret_name)
+        facts = _on_all(self._sessions, lambda host: self._call(host, request=request, reply=HostSurvey))
         plan.check_membership(facts, list(self._site.addresses.values()))
         return facts
 
@@ -240,13 +242,13 @@ class _Deployment:
             raise RaftctlError(f"{error}; {self._undo(error)}") from None
 
     def _undo(self, error: RaftctlError) -> str:
-        """Roll back the deployment that `error` has ended, if there are previous files. Return the outcome."""
+        """Roll back after `error`, if there are previous files, and return the outcome."""
         with _adding(f"before that, {error}; to restore the previous files, add --rollback"):
             facts = self._survey()
             hosts = [host for host, each in facts.items() if each.is_open and each.base is not None]
             if not hosts:
                 return "fix the cause, then repeat the command"
-            output.report(f"{error}; rolling back")
+            output.report("a step has failed; rolling back")
             self._perform(self._plan_rollback(facts, hosts))
         return f"the previous files were restored on {', '.join(hosts)}"
 
@@ -282,9 +284,9 @@ class _Deployment:
         for step in steps:
             self._has_steps = True
             planned, current = step.kind.value
-            text = f"would {planned}" if self._options.dry_run else current
-            for host in step.hosts:
+            text = planned if self._options.dry_run else current
+            for host in step.hosts if text else ():
                 _show(host, text + ", with a switchover" * step.moves)
             if not self._options.dry_run:
                 request = Perform(step.kind.name, self._site.addresses.get(step.target, ""))
-                _on_all(step.hosts, functools.partial(self._call, request=request, reply=Outcome))
+                _on_all(step.hosts, functools.partial(self._call, request=request, reply=StepOutcome))

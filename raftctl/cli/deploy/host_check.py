@@ -86,13 +86,15 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         )
         loaded = _unstage(staged)
         if str(loaded.nodes[0].address) != request.address:
-            raise UsageError(f"ssh has reached {loaded.nodes[0].address} instead; check its configuration")
+            raise UsageError(f"ssh has reached {loaded.nodes[0].name} instead; check its configuration")
         if unit:
             loaded, _ = svcinstall.render_again(SYSTEMD, loaded, unit)
         edit = _compare_settings(installed, loaded, unit)
         pending = _ask_pending(status)
-        applies = bool(change.writes) or record.is_open or pending != PendingChanges()
+        applies = bool(change.writes) or (record.is_open and not is_rollback) or pending != PendingChanges()
         restarts = any(each.restart or each.unit_restart or each.unit_outdated for each in (edit, pending))
+        if is_rollback and pending.restart == edit.restart and pending.unit_restart == edit.unit_restart:
+            restarts = False  # the daemon never ran with what is being undone
         change = change._replace(applies=applies, restarts=restarts)
         if applies or change.removes or change.upgrades or not status:
             _check(staged, loaded, edit, change, status)

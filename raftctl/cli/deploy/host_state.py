@@ -17,7 +17,7 @@ from typing import NamedTuple
 from raftctl import actions, client, ipc
 from raftctl.cli.deploy import bootstrap
 from raftctl.cli.deploy.directory import ETC
-from raftctl.cli.deploy.messages import HostFacts, SiteFile
+from raftctl.cli.deploy.messages import HostSurvey, SiteFile
 from raftctl.cli.install import rolling_restart
 from raftctl.cli.install.svcinstall import PACKAGED_PROGRAM
 from raftctl.config import installed_unit
@@ -161,12 +161,12 @@ def is_active(status: StatusReply) -> bool:
     return status.state.state == node_states.LEADER
 
 
-def survey(secret_name: str) -> HostFacts:
+def survey(secret_name: str) -> HostSurvey:
     record = read_record()
     installed = load_installed()
     secret = read_file(secret_name) if secret_name else None
     identities = filter(None, (read_identity(SYSTEM, path) for path in _find_data_dirs(installed)))
-    facts = HostFacts(
+    facts = HostSurvey(
         secret=secret.content if secret else b"",
         cluster_id=next((identity.cluster_id for identity, _ in identities), ""),
         members=tuple(map(str, installed.nodes[0].cluster_nodes)) if installed else (),

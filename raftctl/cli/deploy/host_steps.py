@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import os
+import re
 import subprocess
 import threading
 import time
@@ -38,6 +39,8 @@ from raftctl.util.installation import single_file
 
 Say = Callable[[str], None]
 
+# The details of an installation, and hints for an operator who takes each step by hand.
+_NOISE = re.compile(r"^next, run: |^/.*(written|unchanged)$|^(wrote|removed) /|^group raftctl: |^enabled ")
 _COMMAND_TIMEOUT_S = 3600.0
 # A replaced host waits for 28 s by default before it takes a dead member's place.
 _SETTLE_S = 60.0
@@ -65,8 +68,8 @@ def _run(argv: Sequence[str], say: Say) -> None:
         timer = threading.Timer(_COMMAND_TIMEOUT_S, process.kill)
         timer.start()
         for line in not_none(process.stdout):
-            message = line.rstrip().removeprefix("raftctl: ")
-            if not message.startswith("next, run: "):
+            message = line.rstrip().removeprefix("raftctl: ").removesuffix(", then run: raftctl apply")
+            if not _NOISE.search(message):
                 say(message)
     timer.cancel()
     if process.returncode:
@@ -111,7 +114,11 @@ class StepRunner:
         steps.get(kind, self._update)()
 
     def _raftctl(self, *arguments: str) -> None:
-        _run([*self._staged.program.argv, *arguments], self._say)
+        def say(line: str) -> None:
+            if self._staged.deployment or not line.endswith("raftctl help undo"):  # a rollback follows that
+                self._say(line)
+
+        _run([*self._staged.program.argv, *arguments], say)
 
     def _save(self) -> None:
         """Record what a rollback restores. An unfinished deployment is not worth going back to."""

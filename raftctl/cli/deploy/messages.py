@@ -17,13 +17,13 @@ class SiteFile(NamedTuple):
     is_executable: bool = False
 
 
-class Survey(NamedTuple):
-    """Asks for `HostFacts`. `secret_name` is the secret's file in /etc/raftctl, or "" if it is not there."""
+class TakeSurvey(NamedTuple):
+    """Asks for `HostSurvey`. `secret_name` is the secret's file in /etc/raftctl, or "" if it is not there."""
 
     secret_name: str
 
 
-class HostFacts(NamedTuple):
+class HostSurvey(NamedTuple):
     """What a host is, whatever the directory says. Other hosts are given by their addresses."""
 
     secret: bytes = b""
@@ -66,16 +66,16 @@ class HostChange(NamedTuple):
 class StepKind(enum.Enum):
     """Each value has the words for a dry run, and for the step itself."""
 
-    SAVE = "save the previous files", "saving the previous files"
-    UPGRADE = "upgrade raftctl", "upgrading raftctl"
-    TRY = "try the change", "trying the change"
-    START = "start raftctl", "starting raftctl"
-    APPLY = "apply the change", "applying the change"
-    RESTART = "restart raftctl", "restarting raftctl"
-    CONFIRM = "confirm the change", "confirming the change"
-    MOVE = "move the resources away", "moving the resources away"
-    REVIVE = "start the units that ran before", "starting the units that ran before"
-    FINISH = "finish", "finishing"
+    SAVE = "", "saving the previous files"
+    UPGRADE = "would upgrade raftctl", "upgrading raftctl"
+    TRY = "would try the change", "trying the change"
+    START = "would start raftctl", "starting raftctl"
+    APPLY = "would apply the change", "applying the change"
+    RESTART = "would restart raftctl", "restarting raftctl"
+    CONFIRM = "would confirm the change", "confirming the change"
+    MOVE = "would move the resources away", "moving the resources away"
+    REVIVE = "would start the units that ran before", "starting the units that ran before"
+    FINISH = "", "finishing"
 
 
 class Perform(NamedTuple):
@@ -91,20 +91,20 @@ class Conclude(NamedTuple):
     expected: tuple[str, ...]
 
 
-class Progress(NamedTuple):
+class OutputLine(NamedTuple):
     """A line of output. Any number of them precede a reply."""
 
     text: str
 
 
-class Outcome(NamedTuple):
+class StepOutcome(NamedTuple):
     """The reply to a step, and to any request that has failed."""
 
     exit_status: int = 0
     error: str = ""
 
 
-AgentRequest = Union[Survey, Stage, Perform, Conclude]
-AgentReply = Union[HostFacts, HostChange, Progress, Outcome]
+AgentRequest = Union[TakeSurvey, Stage, Perform, Conclude]
+AgentReply = Union[HostSurvey, HostChange, OutputLine, StepOutcome]
 REQUESTS: codec.Tagged[AgentRequest] = codec.Tagged(AgentRequest)
 REPLIES: codec.Tagged[AgentReply] = codec.Tagged(AgentReply)

@@ -13,13 +13,13 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from raftctl.cli.deploy.messages import HostChange, HostFacts, StepKind
+from raftctl.cli.deploy.messages import HostChange, HostSurvey, StepKind
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import RaftctlError, TimedOut, UsageError
 from raftctl.util.secret import Secret, parse_secrets
 from raftctl.version import __version__
 
-AllFacts = Mapping[str, HostFacts]
+AllFacts = Mapping[str, HostSurvey]
 AllChanges = Mapping[str, HostChange]
 Keys = tuple[Secret, ...]
 

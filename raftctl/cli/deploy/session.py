@@ -23,7 +23,7 @@ from typing import Callable, TypeVar
 
 from raftctl.cli import output
 from raftctl.cli.deploy import bootstrap
-from raftctl.cli.deploy.messages import HEARTBEAT_S, REPLIES, REQUESTS, AgentRequest, Outcome, Progress
+from raftctl.cli.deploy.messages import HEARTBEAT_S, REPLIES, REQUESTS, AgentRequest, OutputLine, StepOutcome
 from raftctl.cli.install import pyz
 from raftctl.config.command_line import SERVICE_PATH
 from raftctl.config.own_address import find_bind_problem
@@ -125,7 +125,7 @@ class AgentSession:
             channel.send(b"%d\n%s" % (len(packed), packed))
             line = ""
         channel.has_heartbeat = True
-        self._receive(Outcome, show, line)
+        self._receive(StepOutcome, show, line)
 
     def call(self, request: AgentRequest, reply_type: type[ReplyT], show: Callable[[str], None]) -> ReplyT:
         """Return the agent's reply. `show` gets each line that it prints meanwhile."""
@@ -140,13 +140,13 @@ class AgentSession:
         channel = not_none(self._channel)
         while line := line or channel.read(_STEP_S, '{"kind"'):
             reply = REPLIES.decode(json.loads(line))
-            if isinstance(reply, Outcome) and reply.exit_status:
+            if isinstance(reply, StepOutcome) and reply.exit_status:
                 error = RaftctlError(reply.error)
                 error.exit_status = reply.exit_status
                 raise error
             if isinstance(reply, reply_type):
                 return reply
-            if isinstance(reply, Progress):
+            if isinstance(reply, OutputLine):
                 show(reply.text)
             line = ""
         raise OutcomeUnknown(f"the connection was lost ({channel.last_words})")

@@ -4,7 +4,7 @@ import pytest
 from support.keys import KEY_A, KEY_B, KEY_C
 
 from raftctl.cli.deploy import plan
-from raftctl.cli.deploy.messages import HostChange, HostFacts
+from raftctl.cli.deploy.messages import HostChange, HostSurvey
 from raftctl.util.errors import RaftctlError, TimedOut, UsageError
 from raftctl.version import __version__
 
@@ -16,7 +16,7 @@ def addresses(*hosts):
 
 
 ALL = addresses(*HOSTS)
-MEMBER = HostFacts(KEY_A.pem, "c1", ALL, ALL, ALL, is_running=True, deployment="old", base="older")
+MEMBER = HostSurvey(KEY_A.pem, "c1", ALL, ALL, ALL, is_running=True, deployment="old", base="older")
 RELOAD = HostChange(writes=("config.json",), applies=True, version=__version__)
 RESTART = RELOAD._replace(restarts=True)
 
@@ -46,7 +46,7 @@ def between(steps):
 
 
 def test_a_first_installation_starts_all_hosts_at_once():
-    assert between(deploy(RELOAD, dict.fromkeys(HOSTS, HostFacts()))) == ["START h1 h2 h3"]
+    assert between(deploy(RELOAD, dict.fromkeys(HOSTS, HostSurvey()))) == ["START h1 h2 h3"]
 
 
 def test_nothing_is_planned_if_nothing_has_changed():
@@ -88,7 +88,7 @@ def test_a_trial_that_waits_for_a_standbys_copy_is_confirmed():
 
 
 def test_a_replaced_host_starts_after_the_trial_and_before_the_restarts():
-    steps = between(deploy(RESTART._replace(has_trial=True), cluster(h3=HostFacts())))
+    steps = between(deploy(RESTART._replace(has_trial=True), cluster(h3=HostSurvey())))
     assert steps == ["TRY h2", "START h3", "RESTART h1", "RESTART h2 moves"]
 
 
@@ -121,7 +121,7 @@ def test_a_restart_is_refused_while_a_skipped_voter_is_down(connected, change, i
     [
         (cluster(h3=MEMBER._replace(cluster_id="c2")), "h3 belongs to another cluster"),
         (
-            {"h1": HostFacts(), "h3": HostFacts(cluster_id="c2", members=addresses("h3", "x", "y"))},
+            {"h1": HostSurvey(), "h3": HostSurvey(cluster_id="c2", members=addresses("h3", "x", "y"))},
             "h3 belongs to another cluster, with x, y",
         ),
         (everywhere(cluster(), members=addresses(*HOSTS, "h4")), "run on h2: raftctl remove h4"),
@@ -133,7 +133,7 @@ def test_hosts_that_do_not_fit_the_list_are_refused(facts, message):
 
 
 def test_a_stopped_host_may_list_a_member_that_has_been_removed():
-    stale = HostFacts(cluster_id="c1", members=addresses(*HOSTS, "h4"))
+    stale = HostSurvey(cluster_id="c1", members=addresses(*HOSTS, "h4"))
     assert plan.check_membership(cluster(h1=stale), ALL) is None
 
 
