@@ -262,6 +262,23 @@ def address(value: Any, *, own: bool = False) -> Address:
     return parsed
 
 
+def subnet(value: Any) -> str:
+    """Parse a subnet in CIDR notation. An address in it may stand for it, as `ip address` prints one."""
+    import ipaddress  # slow to import, and few files need it
+
+    example = '"192.168.9.0/24"'
+    written = text(value, example)
+    try:
+        network = ipaddress.ip_network(written if "/" in written and "%" not in written else "", strict=False)
+    except ValueError:
+        raise _expected(f"a subnet such as {example}", value) from None
+    if network.version == 6 and network.is_link_local:
+        raise UsageError(f"{network} is link-local, which needs an interface; use a subnet such as fd09::/64")
+    if network.is_multicast or network.network_address.is_unspecified or network.num_addresses < 2:
+        raise _expected(f"the subnet of the members' other interfaces, such as {example}", value)
+    return str(network)
+
+
 def list_of(value: Any, example: str) -> list[Any]:
     """Return `value` if it is a list. `example` is a valid value, for error messages."""
     if not isinstance(value, list):
@@ -747,6 +764,7 @@ _FILTERED = OnWitness.FILTERED
 KEYS = (
     Key("address", _NODE, _own_address, "address", TEXT, _RESTART, _LOCAL, _KEPT, None),
     Key("listen", _NODE, host, "listen_host", TEXT, _RESTART, _LOCAL, _KEPT, None),
+    Key("secondNetwork", _ANY, subnet, "second_network", TEXT, _RELOAD, _ALL, _KEPT, None),
     Key("command_port", _NODE, port, "command_port", NUMBER, _RESTART, _LOCAL, _KEPT, None),
     Key("command_host", _ANY, host, "command_host", TEXT, _RESTART, _LOCAL, _KEPT, None),
     Key("http", _NODE, endpoint, "http", ENDPOINT, _RESTART, _LOCAL, _KEPT, None),

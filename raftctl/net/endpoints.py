@@ -64,17 +64,22 @@ def known_ips(peer: PeerRecord) -> tuple[str, ...]:
     return tuple(dict.fromkeys([*peer.get("second", ())[1:], *peer["ip"]]))
 
 
-def read_second_routes(node: NodeConfig) -> dict[str, tuple[str, str]]:
+def second_routes(peers: Iterable[PeerRecord]) -> dict[str, tuple[str, str]]:
     """Return this host's and each peer's last IP address on the second network, by the peer's address."""
+    return {peer["address"]: (peer["second"][0], peer["second"][1]) for peer in peers if "second" in peer}
+
+
+def read_second_routes(node: NodeConfig) -> dict[str, tuple[str, str]]:
+    """Return the `second_routes` in the data directory, as far as they lie in the configured subnet."""
     try:
         peers = read_peers(node.data_dir) if node.second_network else []
     except RaftctlError as error:
         _log.debug("using only the first network: %s", error)  # such as for a user who is not root
         return {}
     return {
-        peer["address"]: (peer["second"][0], peer["second"][1])
-        for peer in peers
-        if "second" in peer and all(is_in_subnet(ip, node.second_network) for ip in peer["second"])
+        address: route
+        for address, route in second_routes(peers).items()
+        if all(is_in_subnet(ip, node.second_network) for ip in route)
     }
 
 

@@ -15,13 +15,14 @@ from raftctl.config import installed_unit, locate
 from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.reloading import compare
 from raftctl.config.schema import NodeConfig
-from raftctl.net.endpoints import read_second_routes
+from raftctl.net.endpoints import read_second_routes, second_routes
 from raftctl.net.probe import probe
 from raftctl.preflight import hazards, order_check, rules
 from raftctl.preflight.rules import Defect, DefectKind
 from raftctl.preflight.site import Service, make_site
 from raftctl.raft.quorum import is_quorum
 from raftctl.resources.systemd import dropins, guards
+from raftctl.storage.side_files import read_peers
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import UsageError
 
@@ -48,6 +49,7 @@ def require_usable(service: Service, nodes: Sequence[EditedNode]) -> None:
         rules.refuse(rules.examine(service, [node.config], kinds, only=node.additions), kinds)
         why = next(order_check.check_added_sockets(make_site(service, node.config, node.additions)), "")
         why = why or _why_quorum_is_lost(node, [each.config for each in nodes])
+        why = why or _why_second_network_is_needed(node)
         if why:
             raise UsageError(f"{node.config.path}: {why}")
 
@@ -97,6 +99,8 @@ def _stopping_kinds(node: EditedNode) -> set[DefectKind]:
     # A listed target may still start a unit that was removed from the list.
     if "services" in node.changes.reload:
         kinds.add(DefectKind.UNIT_UNGUARDED)
+    if "secondNetwork" in node.changes.reload:
+        kinds.add(DefectKind.SUBNET_UNUSABLE)
     # A host that had only VIPs has not needed its device so far.
     may_need_device = node.additions.units or "events" in node.changes.reload
     if may_need_device and "watchdog" not in node.changes.restart:
@@ -120,4 +124,21 @@ def _why_quorum_is_lost(node: EditedNode, together: Sequence[NodeConfig]) -> str
     return (
         f'"secretFile": this host would lose its quorum, because it cannot connect to {lost} with the new '
         "secret; restore the previous file, then see: raftctl help rotate"
+    )
+
+
+def _why_second_network_is_needed(node: EditedNode) -> str:
+    """Refuse to leave a subnet while that is the only way to a voter."""
+    config = node.config
+    if "secondNetwork" not in node.changes.reload:
+        return ""
+    routes = second_routes(read_peers(config.data_dir))
+    voters = [parse(voter) for voter in node.voters if voter in routes]
+    first = probe(voters, config.address, config.secrets, _PROBE_S / 2)
+    missing = [parse(voter) for voter, result in first.items() if not result.hello]
+    either = probe(missing, config.address, config.secrets, _PROBE_S / 2, routes)
+    names = ", ".join(abbreviate(voter) for voter, result in either.items() if result.hello)
+    return names and (
+        f'"secondNetwork": this host reaches {names} only on the current second network; repair the first '
+        "network before you change this key"
     )

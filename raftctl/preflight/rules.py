@@ -22,6 +22,7 @@ from raftctl.preflight import (
     docker_check,
     file_check,
     login_check,
+    network_check,
     notation_check,
     order_check,
     script_check,
@@ -52,6 +53,7 @@ class DefectKind(enum.Enum):
     USER_UNKNOWN = enum.auto()
     ACCESS_DENIED = enum.auto()
     VIP_UNUSABLE = enum.auto()
+    SUBNET_UNUSABLE = enum.auto()
     WATCHDOG_UNUSABLE = enum.auto()
     SCRIPT_UNTRUSTED = enum.auto()
     SCRIPT_UNUSABLE = enum.auto()
@@ -71,7 +73,11 @@ _UNSAFE = frozenset(
     }
 )
 # What stops `check-config` and a restart.
-STOPS_START = STOPS_ANY_CHANGE | _UNSAFE | {DefectKind.UNIT_UNAVAILABLE, DefectKind.SCRIPT_UNUSABLE}
+STOPS_START = (
+    STOPS_ANY_CHANGE
+    | _UNSAFE
+    | {DefectKind.UNIT_UNAVAILABLE, DefectKind.SCRIPT_UNUSABLE, DefectKind.SUBNET_UNUSABLE}
+)
 # What stops the writing of a unit. Scripts and managed units may be installed later.
 STOPS_INSTALL = _UNSAFE | {DefectKind.FILE_UNTRUSTED, DefectKind.USER_UNKNOWN}
 STOPS_NEW_SERVICE = STOPS_INSTALL | {DefectKind.FILE_TEMPORARY}
@@ -115,6 +121,7 @@ RULES = (
     Rule("user", DefectKind.USER_UNKNOWN, file_check.check_user),
     Rule("access", DefectKind.ACCESS_DENIED, file_check.check_access),
     Rule("vip-usable", DefectKind.VIP_UNUSABLE, vip_check.check_usable),
+    Rule("second-network", DefectKind.SUBNET_UNUSABLE, network_check.check_distinct),
     Rule("watchdog", DefectKind.WATCHDOG_UNUSABLE, watchdog_check.check_device),
     Rule("data-in-memory", DefectKind.HAZARD, file_check.check_data_durable),
     Rule("unfenced-disk", DefectKind.HAZARD, disk_check.check_unfenced),
@@ -142,6 +149,7 @@ RULES = (
     Rule("follower-timeout", DefectKind.ADVICE, settings_check.check_follower_timeout),
     Rule("arguments", DefectKind.ADVICE, file_check.check_arguments),
     Rule("listeners", DefectKind.ADVICE, settings_check.check_listeners),
+    Rule("second-address", DefectKind.ADVICE, network_check.check_own_address),
     Rule("requirement", DefectKind.ADVICE, unit_check.check_requirements),
     Rule("oneshot", DefectKind.ADVICE, unit_check.check_oneshots),
     Rule("trigger", DefectKind.ADVICE, starter_check.check_triggers),

@@ -20,7 +20,7 @@ from raftctl.net.deadlines import resolve_host
 from raftctl.preflight.site import Hazard, Site
 from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
 from raftctl.resources.vip.netlink import RouteSocket
-from raftctl.util.addresses import is_loopback
+from raftctl.util.addresses import is_in_subnet, is_loopback
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason
 
@@ -112,7 +112,10 @@ def gateway_check_advice(node: NodeConfig) -> list[str]:
     try:
         with contextlib.closing(RouteSocket()) as kernel:
             used = _cluster_interfaces(kernel, node)
-            interfaces = dict.fromkeys(find_interface(kernel, vip) for vip in node.virtual_addresses)
+            vips = (
+                vip for vip in node.virtual_addresses if not is_in_subnet(vip.address, node.second_network)
+            )
+            interfaces = dict.fromkeys(find_interface(kernel, vip) for vip in vips)
         unused = [socket.if_indextoname(index) for index in interfaces if used and index not in used]
     except (OSError, UnicodeError, NoInterfaceError):
         return []  # this is only advice, and the preflight reports a VIP that has no interface

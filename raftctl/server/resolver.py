@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from typing import Callable
 
 from raftctl import ipc
-from raftctl.net.endpoints import SocketAddress, known_ips, resolve, socket_addresses
+from raftctl.net.endpoints import SocketAddress, known_ips, resolve, second_routes, socket_addresses
 from raftctl.net.log_limit import LogLimiter
 from raftctl.storage.side_files import PeerRecord, read_peers, write_peers
 from raftctl.util.addresses import Address, packed, parse
@@ -55,11 +55,7 @@ class PeerAddresses:
         self._names = {address: endpoint.get("name", "") for address, endpoint in self._known.items()}
         self._names_lock = threading.Lock()
         # Address → this host's and the peer's IP address on the second network.
-        self.second: Mapping[str, tuple[str, str]] = {
-            address: (peer["second"][0], peer["second"][1])
-            for address, peer in self._known.items()
-            if "second" in peer
-        }
+        self.second: Mapping[str, tuple[str, str]] = second_routes(self._known.values())
         self._log_limiter = LogLimiter(_log)
         self._changed = threading.Event()
         self._others: tuple[str, ...] = ()

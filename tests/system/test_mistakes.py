@@ -70,6 +70,7 @@ MISTAKES = (
     Mistake("logFile", "a missing directory", "/no/such/directory/raftctl.log", REFUSED),
     Mistake("secretFile", "a missing file", "secert", REFUSED),
     Mistake("secretFile", "the key of another cluster", "other-secret", REFUSED),
+    Mistake("secondNetwork", "the first network", "127.0.0.0/8", REFUSED),
     Mistake("services", "a missing unit", [*UNITS, "missing.service"], REFUSED),
     Mistake("services", "a replacement that cannot start", ["db.service", "broken.service"], FAILS_ALONE),
     Mistake(

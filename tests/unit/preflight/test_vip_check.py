@@ -127,6 +127,7 @@ def test_hung_resolver_does_not_delay_warnings(files, monkeypatch):
         pytest.param(["10.1.0.12", "10.0.0.13"], {}, False, id="one member on the same interface"),
         pytest.param(["10.1.0.12", "10.2.0.13"], {}, False, id="one member behind its router"),
         pytest.param(["10.1.0.12", "10.1.0.13"], {"check": "/bin/true"}, False, id="a check"),
+        pytest.param(["10.1.0.12"], {"secondNetwork": "10.0.0.0/24"}, False, id="the second network"),
         pytest.param(["10.1.0.12", "unknown"], {}, False, id="a name that does not resolve"),
         pytest.param(["127.0.0.1"], {}, False, id="members on loopback"),
         pytest.param([], {}, False, id="no members"),

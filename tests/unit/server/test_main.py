@@ -275,6 +275,7 @@ ARGV = ("/etc/\udcff.sh", "now")
 RELOADED = {
     "log_file": None,
     "log_level": "debug",
+    "second_network": "10.9.0.0/24",
     "services": ("db.service",),
     "exclusive_disks": ("srv.mount",),
     "virtual_addresses": (VirtualAddress("10.0.0.50", 32),),

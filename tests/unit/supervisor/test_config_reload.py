@@ -361,6 +361,7 @@ def test_members_compare_only_the_settings_that_must_agree():
         "election max",
         "takeover delay",
         "storeLimit",
+        "secondNetwork",
     }
 
 
