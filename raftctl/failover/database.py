@@ -42,6 +42,9 @@ _NEVER_NS = 1 << 63
 _RESTARTED = Cause(
     Reason.RESOURCE_FAILED, DATABASE, "the database has stopped or changed since it was chosen"
 )
+_NOT_CHOSEN = Cause(Reason.RESOURCE_FAILED, DATABASE, "the cluster has not chosen this database")
+# With these, a start has failed before `promote` could run.
+NOT_PROMOTED = (_RESTARTED, _NOT_CHOSEN)
 
 
 class Verb(enum.Enum):
@@ -204,9 +207,7 @@ class VerbScheduler:
     def start(self, call: Call) -> None:
         self._call = call
         if self.data is None or not 0 < self._view.record == call.record:
-            self._complete(
-                Cause(Reason.RESOURCE_FAILED, DATABASE, "the cluster has not chosen this database")
-            )
+            self._complete(_NOT_CHOSEN)
             return
         if self._has_exited or self._view.primary.claimed not in ("", self._report.position.history):
             self._complete(_RESTARTED)  # it may have less data than the claim says

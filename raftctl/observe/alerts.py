@@ -40,6 +40,8 @@ _UNREACHABLE = (
 _SUBJECT_CODES = {code: group[0] for group in (_UNREACHABLE, summary.CUT_OFF) for code in group}
 # A replica that has fallen behind has not recovered when its `follow` fails as well.
 _SUBJECT_CODES[ProblemCode.DATABASE_FAILED] = ProblemCode.DATABASE_UNFIT
+# Nor has a host recovered from a failed start when that failure expires.
+_SUBJECT_CODES[ProblemCode.START_FAILED] = ProblemCode.RESOURCE_FAILED
 _NO_LEADER = (*summary.CUT_OFF, ProblemCode.ELECTING)
 # What the other hosts show while one is away for a rolling restart.
 _RESTART_EFFECTS = (ProblemCode.PEER_RESTARTING, ProblemCode.NO_STANDBY)

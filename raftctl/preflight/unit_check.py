@@ -20,6 +20,7 @@ _NOT_LOADED = {
     "not-found": "no such unit on this host; install it, then run: systemctl daemon-reload",
     "masked": "the unit is masked; run: systemctl unmask {unit}",
 }
+_UNMET = {"not-found": "does not exist", "masked": "is masked"}
 
 
 def check_user(site: Site) -> Iterator[str]:
@@ -99,21 +100,29 @@ def check_possible_timer_groups(site: Site) -> Iterator[str]:
 
 
 def check_requirements(site: Site) -> Iterator[str]:
-    """Report each unit that a listed one requires, and that does not exist."""
+    for unit, needed in find_unmet(site.units, site.units.listed):
+        yield f"{unit} cannot start, because it requires {needed}; see: raftctl help tested"
+
+
+def find_unmet(units: UnitView, latest: Statuses) -> Iterator[tuple[str, str]]:
+    """Yield each unit that `latest` require, even indirectly, and that is missing or masked.
+
+    Each item is the unit that requires it, and a phrase such as "db.service, which is masked".
+    """
+    seen = set(latest)
     # An earlier unit may create a mount. A part exists, and a large group is slow to query.
-    needs = [
+    while needs := [
         (unit, needed)
-        for unit, state in site.units.listed.items()
+        for unit, state in latest.items()
         for needed in dict.fromkeys(state.requires)
-        if not is_mount(needed) and needed not in state.members
-    ]
-    required = site.units.query(sorted({needed for _, needed in needs}))
-    for unit, needed in needs:
-        if required[needed].load == "not-found":
-            yield (
-                f"{unit} cannot start, because it requires {needed}, which does not exist; see: raftctl help "
-                "tested"
-            )
+        if not is_mount(needed) and needed not in state.members and needed not in seen
+    ]:
+        required = units.query(sorted({needed for _, needed in needs}))
+        seen.update(required)
+        latest = {unit: state for unit, state in required.items() if state.is_down}
+        for unit, needed in needs:
+            if needed in latest and latest[needed].load in _UNMET:
+                yield unit, f"{needed}, which {_UNMET[latest[needed].load]}"
 
 
 def check_oneshots(site: Site) -> Iterator[str]:

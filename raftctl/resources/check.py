@@ -15,7 +15,7 @@ from typing import Callable
 
 from raftctl.config.schema import Check
 from raftctl.failover import monitors
-from raftctl.failover.causes import Reason
+from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.checks import CheckReport, CheckStatus, Result, Verdict
 from raftctl.failover.event_names import CHECK, MONITOR
 from raftctl.failover.model import Change, ChangeState, Fault, HealthChanged, Report, State, TrialsChanged
@@ -309,14 +309,21 @@ class HealthChecks(_ProbeSet):
 
 
 class Monitors(_ProbeSet):
-    """The `monitor` scripts. Runs on the event loop."""
+    """The `monitor` scripts. Runs on the event loop. See `FailedStarts.on_monitors` for `on_start`."""
 
-    def __init__(self, context: NodeContext, lease: LeaseWatch, post: Post) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        lease: LeaseWatch,
+        post: Post,
+        on_start: Callable[[Cause | None], None] = lambda cause: None,
+    ) -> None:
         super().__init__(
             MONITOR, post, lambda number: Probe(context, lease, self._trials, number, self._on_result)
         )
         self._lease = lease
         self._context = context
+        self._on_start = on_start
         self._verdict = MonitorVerdict()
         context.reports.add(MonitorVerdict, lambda: self._verdict)
         self.reload()
@@ -344,6 +351,8 @@ class Monitors(_ProbeSet):
         self._trials.on_result(probe.label, cause, has_passed=probe.has_passed)
         if cause and probe.label not in self._trials:
             self._set_verdict(passed=False)
+            if not probe.has_passed:
+                self._on_start(cause)
             self._post(Fault(cause))
         self._publish()
 
@@ -358,3 +367,5 @@ class Monitors(_ProbeSet):
         if verdict != self._verdict:
             self._verdict = verdict
             self._context.reports.send(MonitorVerdict)
+            if passed:
+                self._on_start(None)

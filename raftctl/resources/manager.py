@@ -117,6 +117,7 @@ class ResourceManager:
 
     `notify` sends the body of a NOTICE frame to all peers. `on_shutdown` is called once for each
     `Shutdown` event. `on_report` is called with each new report, before the actions that go with it.
+    `on_step` is called with each step, after its actions.
     """
 
     emergency_type = EmergencyFile
@@ -129,6 +130,7 @@ class ResourceManager:
         on_shutdown: Callable[[], None],
         on_report: Callable[[Report], None] = lambda report: None,
         platform: Platform = LINUX,
+        on_step: Callable[[Now, model.Event, list[model.Action]], None] = lambda now, event, actions: None,
     ) -> None:
         self._context = context
         self._lease = lease
@@ -136,6 +138,7 @@ class ResourceManager:
         self._notify = notify
         self._on_shutdown = on_shutdown
         self._on_report = on_report
+        self._on_step = on_step
         self.controller = Controller(controller_settings(context.config))
         self.report = self.controller.report()
         self.is_saving = False
@@ -202,7 +205,8 @@ class ResourceManager:
         if self._is_closed:
             return
         loop = self._context.loop
-        actions = self.controller.step(Now(loop.now(), self._lease.left_ns, time.time()), event)
+        now = Now(loop.now(), self._lease.left_ns, time.time())
+        actions = self.controller.step(now, event)
         deadline_ns = self.controller.deadline_ns
         if deadline_ns is not None and not (self._timer.is_set and self._timer_ns <= deadline_ns):
             self._timer.cancel()
@@ -229,6 +233,7 @@ class ResourceManager:
         self.database.follow(self.controller.database_duty)
         for action in actions:
             self._perform(action)
+        self._on_step(now, event, actions)
 
     def _perform(self, action: model.Action) -> None:
         log = self._context.log

@@ -12,7 +12,7 @@ from typing import Callable
 
 from raftctl.storage.datadir import Directory
 from raftctl.storage.disk_io import SYSTEM, DataFileError, disk_fault, file_exists, removed_error
-from raftctl.storage.kill_log import KillLog
+from raftctl.storage.incidents import Incidents
 from raftctl.storage.snapshots import Snapshots
 from raftctl.storage.wal import Wal
 from raftctl.util.errors import RaftctlError
@@ -37,10 +37,10 @@ class DiskWatch:
         self._last_warning = ""
         # Space available to this user in the data directory, or None if unknown.
         self.free_bytes: int | None = None
-        self.kill_log = KillLog(directory.path)
+        self.incidents = Incidents(directory.path)
 
     def check(self) -> None:
-        """Run one check, at the cost of a stat(2) per segment and one small read.
+        """Run one check, at the cost of a stat(2) per segment and two small reads.
 
         Raises `DataFileError` if the log or the lock is gone, and `DiskError` if the disk fails.
         """
@@ -69,9 +69,9 @@ class DiskWatch:
             self._take_snapshot()
             _log.warning("%s was deleted; taking a new snapshot", snapshot)
         try:
-            self.kill_log.refresh()
+            self.incidents.refresh()
         except OSError as error:
-            self._warn(f"cannot read {self.kill_log.path}: {reason(error)}")
+            self._warn(f"cannot read {error.filename or directory.path}: {reason(error)}")
 
     def _restore_identity(self) -> None:
         try:

@@ -29,6 +29,12 @@ _DUTY_CYCLE = 100
 _REPORT_LIMIT = 8
 
 
+def find_expiry_ns(started_ns: int, *, has_problem: bool) -> int:
+    """Return when to renew the result of a query that began at this monotonic time, and has just ended."""
+    lifetime_ns = _RECHECK_PROBLEM_NS if has_problem else _RECHECK_NS
+    return started_ns + max(lifetime_ns, _DUTY_CYCLE * (time.monotonic_ns() - started_ns))
+
+
 class HazardWatch:
     """Watches one node. Runs on the event loop, with one thread at a time for the rules.
 
@@ -62,9 +68,8 @@ class HazardWatch:
         if inputs == self._inputs and started_ns < self._expires_ns:
             return None
         found = hazards.find_hazards(find_own_service(loaded), node)
-        lifetime_ns = _RECHECK_NS if found == [] else _RECHECK_PROBLEM_NS
         self._inputs = inputs
-        self._expires_ns = started_ns + max(lifetime_ns, _DUTY_CYCLE * (time.monotonic_ns() - started_ns))
+        self._expires_ns = find_expiry_ns(started_ns, has_problem=found != [])
         return found
 
     def _finish(self, found: list[Defect] | None) -> None:

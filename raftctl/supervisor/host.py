@@ -30,6 +30,7 @@ from raftctl.resources.check import HealthChecks, Monitors
 from raftctl.resources.context import NodeContext
 from raftctl.resources.disk import DiskCheck, WriteCheck
 from raftctl.resources.event_hooks import EventHooks
+from raftctl.resources.failed_starts import FailedStarts
 from raftctl.resources.fence import Fence
 from raftctl.resources.fence_test import FenceTester
 from raftctl.resources.lead import CommandDriver
@@ -43,6 +44,7 @@ from raftctl.resources.vip.placement import PlacementWatch
 from raftctl.resources.vip.presence import PresenceWatch
 from raftctl.resources.vip.probe import SuccessorProbe, TakeoverProbe
 from raftctl.resources.watchdog_health import WatchdogCheck
+from raftctl.supervisor.readiness_watch import ReadinessWatch
 from raftctl.util import clock
 from raftctl.util.instants import Instant
 
@@ -54,7 +56,9 @@ class Host:
     keeper_type = KeeperUnit
     placement_type = PlacementWatch
     presence_type = PresenceWatch
+    readiness_type = ReadinessWatch
     scripts_type = ScriptCheck
+    starts_type = FailedStarts
     writes_type = WriteCheck
 
     def __init__(
@@ -81,14 +85,19 @@ class Host:
             context, platform.probe_vips, lambda: self.resources.post(Signal.VIP_TAKEN)
         )
         self.alert = AlertCommand(context, self.lease)
-        self._monitors = Monitors(context, self.lease, lambda event: self.resources.post(event))
+        self._starts = self.starts_type(context)
+        self._monitors = Monitors(
+            context, self.lease, lambda event: self.resources.post(event), self._starts.on_monitors
+        )
         self._dropins = DropInWatch(context)
         self._scripts = self.scripts_type(context)
+        self._readiness = self.readiness_type(context)
         self._keeper = self.keeper_type(context, lambda: self.resources.post(Signal.TICK))
         self._followers = [
             self._dropins.follow,
             self._keeper.follow,
             self._monitors.follow,
+            self._readiness.follow,
             self._scripts.follow,
             self._successor.follow,
         ]
@@ -96,7 +105,7 @@ class Host:
             context, lambda absent: self.resources.drivers[Kind.VIP].on_presence(absent)
         )
         self.resources: ResourceManager = ResourceManager(
-            context, self.lease, notify, on_shutdown, self._report_changed, platform
+            context, self.lease, notify, on_shutdown, self._report_changed, platform, self._starts.observe
         )
         post = self.resources.post
         self.check = HealthChecks(context, self.lease, post)
@@ -211,9 +220,11 @@ class Host:
             self._dropins,
             self._keeper,
             self._scripts,
+            self._readiness,
             self._presence,
             self.placement,
             self._successor,
+            self._starts,
         ):
             part.close()
         for watch in self._interfaces.values():

@@ -450,6 +450,8 @@ class Site:
             state = f"problems: {codes}"
             if "resource_failed" in codes:
                 self.on(self.servers, "systemctl reload raftctl", None)
+            if "start_failed" in codes:
+                self.on(self.servers, "raftctl clear", None)
             return "problems" in reply and not codes and holders() == found and found
 
         end = time.monotonic() + self.limit_s

@@ -45,7 +45,9 @@ class _Server:
             inbox,
             Contacts(),
             drain=SimpleNamespace(is_on=False),
-            disk_watch=SimpleNamespace(free_bytes=None, kill_log=SimpleNamespace(kills=())),
+            disk_watch=SimpleNamespace(
+                free_bytes=None, incidents=SimpleNamespace(kills=(), failed_starts=())
+            ),
         )
         self._handle.attach(process.machine)
         self.replies = ReplyBuilder(

@@ -46,8 +46,14 @@ class Host:
     def report(self):
         return self.controller.report()
 
+    def on_step(self, now, event, actions):
+        """A subclass may follow the steps."""
+
     def post(self, event):
-        for action in self.controller.step(model.Now(self.ns, self.lease_ns, 1.0), event):
+        now = model.Now(self.ns, self.lease_ns, 1.0)
+        actions = self.controller.step(now, event)
+        self.on_step(now, event, actions)
+        for action in actions:
             if isinstance(action, model.Call):
                 self.calls.append(f"{action.op.value} {action.resource.name}")
                 if action.op is Op.KILL:

@@ -14,6 +14,7 @@ Other files control its behavior:
 - `type-UNIT`, `parts-UNIT`, `triggers-UNIT`, `triggered-UNIT`: Type, ConsistsOf, Triggers and TriggeredBy.
 - `more-UNIT`: any other properties. `show` prints only those that it is asked for.
 - `succeeded-INVOCATION`: the fake journalctl has an entry about the success of this run.
+- `log-UNIT`: what the unit has logged.
 - `systemd-run`: shell commands that the fake systemd-run runs after it has recorded its call.
 """
 
@@ -67,6 +68,7 @@ done
 JOURNALCTL = """\
 #!/bin/sh
 for match; do :; done
+! tac "$(dirname "$0")/units/log-${match#_SYSTEMD_UNIT=}" 2>/dev/null || exit 0
 [ -e "$(dirname "$0")/units/succeeded-${match#INVOCATION_ID=}" ] || exit 0
 case $* in
 *--output=export*) printf '__CURSOR=s=1;i=2\\n__REALTIME_TIMESTAMP=3\\n%s\\n\\n' "$match" ;;

@@ -45,6 +45,7 @@ class Settings:
     replication = None
     second_network = None
     fence_is_required = False
+    secrets = ()
 
 
 class StatusProbe:
@@ -64,7 +65,7 @@ class StatusProbe:
     # The probe doubles as the drain marker, the disk watch and the log writer.
     is_on = False
     free_bytes = None
-    kill_log = SimpleNamespace(kills=())
+    incidents = SimpleNamespace(kills=(), failed_starts=())
     in_flight_since = None
 
     with_output = True  # as for a client with write access

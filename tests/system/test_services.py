@@ -59,6 +59,40 @@ def test_a_kill_is_reported_on_every_host_across_a_restart_until_it_is_cleared(t
         assert not any(map(reports, cluster.hosts))
 
 
+def test_p5_a_failed_start_is_reported_across_a_restart_until_it_succeeds_or_is_cleared(tmp_path):
+    def reports():
+        return [each for each in leader.request("status")["problems"] if each["code"] == "start_failed"]
+
+    def fail_start():
+        other.systemd.write("fails-db.service")
+        assert leader.raftctl("transfer", other.address).returncode == 1
+        (problem,) = wait_for(reports, other.log_text)
+        (other.systemd.directory / "units/fails-db.service").unlink()
+        return problem
+
+    with Cluster(tmp_path, 2, services="db.service", **SLOW_ELECTIONS) as cluster:
+        start(cluster)
+        leader = cluster.leader()
+        (other,) = (host for host in cluster.hosts if host is not leader)
+        wait_for(lambda: leader.systemd.state("db.service") == "active", leader.log_text)
+        other.systemd.write("log-db.service", "bad directive\n")
+        problem = fail_start()
+        assert b"log: bad directive" in other.raftctl("status").stdout
+        other.stop()
+        other.start()
+        wait_for(
+            lambda: [each["code"] for each in leader.request("status")["problems"]] == ["start_failed"],
+            other.log_text,
+        )
+        assert leader.raftctl("clear", problem["hint"].rpartition(" clear ")[2]).returncode == 0
+        assert not reports()
+        wait_for(cluster.leader, other.log_text)
+        fail_start()
+        reload(other)
+        wait_for(lambda: leader.raftctl("transfer", other.address).returncode == 0, other.log_text)
+        wait_for(lambda: not reports(), other.log_text)
+
+
 def test_p6_units_are_active_only_on_the_leader(tmp_path):
     """Across a switchover, a crash that systemd does not restart, and the death of every process."""
     with Cluster(tmp_path, 3, services=list(UNITS)) as cluster:

@@ -147,7 +147,8 @@ def describe(status: StatusReply, *, verbose: bool = False) -> list[str]:
     lines = list(filter(None, (summary.outage(status), summary.paused(status), summary.headline(status))))
     notes = [*_notes(status)]
     for problem in status.problems:
-        notes += [("problem", problem.problem), ("    try", problem.hint or "")]
+        log = (("    log", line) for line in problem.log)
+        notes += [("problem", problem.problem), *log, ("    try", problem.hint or "")]
     if verbose:
         notes += _details(status)
     below = [f"{label}: {text}" for label, text in notes if text]

@@ -30,7 +30,7 @@ from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.guards import FlagState
 from raftctl.resources.systemd.lease_file import LeaseFile
 from raftctl.resources.systemd.systemctl import RESPONSE_TIMEOUT_NS
-from raftctl.storage.kill_log import KillLog
+from raftctl.storage.incidents import Incidents
 from raftctl.util import codec
 from raftctl.util.event_loop import Timer
 from raftctl.util.fs import reason, write_atomic
@@ -94,7 +94,7 @@ stop_in_order() {{
     done
 }}
 
-# systemctl names the units that have no process. The others go to `KillLog`, once for each deadline.
+# systemctl names the units that have no process. The others go to `Incidents`, once for each deadline.
 kill_units() {{
     why=$1
     shift
@@ -172,7 +172,7 @@ def start_command(service_name: str, directory: str, data_dir: str) -> tuple[str
         f"--unit={unit_name(service_name)}",
         f"--description=Stops the units of {service_name}.service if it freezes",
         f"--setenv=SERVICE={service_name}.service",
-        f"--setenv=KILLED={KillLog(data_dir).path}",
+        f"--setenv=KILLED={Incidents(data_dir).kills_path}",
         f"--property=WorkingDirectory={directory}",
         f"--property=SyslogIdentifier={service_name}-lease",
         # It must outlast raftctl in a shutdown, and in a change to another target.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from raftctl.failover.units import KillReason
 from raftctl.resources.context import NodeContext
-from raftctl.storage.kill_log import KillLog
+from raftctl.storage.incidents import Incidents
 from raftctl.util.logs import Worker
 
 # A process that exits waits this long for the disk.
@@ -30,7 +30,7 @@ class KillRecorder:
 
     def __init__(self, context: NodeContext) -> None:
         self._log = context.log
-        self._file = KillLog(context.config.data_dir)
+        self._file = Incidents(context.config.data_dir)
         self._worker: Worker | None = None
 
     def record(self, units: Sequence[str], reason: KillReason) -> None:
@@ -38,7 +38,7 @@ class KillRecorder:
         if self._worker is None:
             self._worker = Worker("kills", _QUEUE_LIMIT)
             self._worker.start()
-        self._worker.put(functools.partial(self._file.append, units, reason.value, self._log))
+        self._worker.put(functools.partial(self._file.append_kills, units, reason.value, self._log))
 
     def close(self) -> None:
         if self._worker:

@@ -56,6 +56,19 @@ def test_only_a_promoted_leader_speaks_for_the_cluster(state, other, role, sever
     assert bool(seen.move) == (role is Role.LEADER)
 
 
+def test_p5_no_alert_says_cleared_when_the_failure_of_a_lasting_failed_start_expires():
+    alerts = Alerts(running_term=7)
+    failed_start = problem(ProblemCode.START_FAILED, "h2")
+    phases = [(problem(ProblemCode.RESOURCE_FAILED, "h2"), failed_start), (failed_start,), ()]
+    sent = []
+    for second in range(900):
+        alerts.observe(observe(*phases[second // 300], resources=RUNNING), second * SECOND)
+        if message := alerts.take(second * SECOND):
+            alerts.finish(second * SECOND, succeeded=True)
+            sent.append((second // 300, "cleared" in message.text))
+    assert sent == [(0, False), (2, True)]
+
+
 def test_move_is_announced_once_the_resources_run():
     change = LeaderChangeSummary(address("h2"), text="h2 drained")
     assert observe(resources=ResourceSummary(State.STARTING), leader_change=change).running_term == 0

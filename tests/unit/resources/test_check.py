@@ -502,7 +502,9 @@ def monitors(clock):
     faults = []
     node = NODE._replace(monitors=(WEB._replace(rise=1, start_period_ns=10_000 * MS),))
     context = NodeContext(clock, LOG, node)
-    made = Monitors(context, LEASE, faults.append)
+    starts = []
+    made = Monitors(context, LEASE, faults.append, starts.append)
+    made.starts = starts
     made.context = context
     made.faults = faults
     return made
@@ -526,6 +528,15 @@ def test_only_consecutive_failures_of_a_monitor_are_a_fault(monitors, clock):
     assert not monitors.faults
     finish_runs(clock, 7)
     assert monitors.faults == [Fault(Cause(Reason.MONITOR_FAILED, "web.sh", "web.sh exited with status 7"))]
+
+
+@pytest.mark.parametrize("has_passed", [False, True])
+def test_p5_a_monitor_that_fails_without_having_passed_is_a_failed_start(monitors, clock, has_passed):
+    monitors.follow(RUNNING)
+    clock.run(10_000)
+    finish_runs(clock, 0 if has_passed else 1, 1, 1, *[1] * has_passed)
+    (fault,) = monitors.faults
+    assert set(monitors.starts) == {None if has_passed else fault.cause}
 
 
 def test_a_monitor_is_suspended_while_a_unit_restarts(monitors, clock):

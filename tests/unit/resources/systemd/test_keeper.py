@@ -23,7 +23,7 @@ from raftctl.failover.units import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import guards, keeper
 from raftctl.resources.systemd.lease_file import LeaseEndWriter, LeaseFile
-from raftctl.storage.kill_log import KillLog
+from raftctl.storage.incidents import Incidents
 from raftctl.util import clock
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
@@ -74,7 +74,7 @@ class Machine:
         (self.directory / "sleep").chmod(0o755)
         (self.directory / "sleep.log").touch()
         environment = {"PATH": f"{self.directory}:{os.environ['PATH']}", "SERVICE": "raftctl.service"}
-        environment["KILLED"] = KillLog(str(self.directory)).path
+        environment["KILLED"] = Incidents(str(self.directory)).kills_path
         argv = ["/bin/sh", "-c", keeper.SCRIPT]
         self.process = subprocess.Popen(argv, cwd=self.file.directory, env=environment)
 
@@ -154,11 +154,11 @@ def test_the_keeper_records_each_unit_that_it_has_hit_once(machine):
     machine.file.update(machine.file.read(), Terms(now_ns - KILL_AFTER, now_ns - SECOND, KILL_AFTER, groups))
     (machine.directory / "errors").write_text("Failed to kill unit gone.service: No matching processes\n")
     machine.start(busy="other.service loaded active running It survives\n")
-    kill_log = KillLog(str(machine.directory))
-    wait_for(lambda: os.path.exists(kill_log.path), "the record")
+    incidents = Incidents(str(machine.directory))
+    wait_for(lambda: os.path.exists(incidents.kills_path), "the record")
     assert len([call for call in machine.calls() if "KILL" in call]) > 1
-    kill_log.refresh()
-    assert [each[1:] for each in kill_log.kills] == [(r"a\x2db.service", KillReason.FROZEN_DAEMON.value)]
+    incidents.refresh()
+    assert [each[1:] for each in incidents.kills] == [(r"a\x2db.service", KillReason.FROZEN_DAEMON.value)]
 
 
 @pytest.mark.slow
