@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import socket
-import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Callable
 
@@ -51,11 +50,6 @@ def candidates(
     yield from preferred
     found = lookup(address) or resolve(address)
     yield from (sockaddr for sockaddr in found if sockaddr not in preferred)
-
-
-def discard_on_close(sock: socket.socket) -> None:
-    """Make `close` discard unsent data and reset the connection, which the peer's listener does not log."""
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 def known_ips(peer: PeerRecord) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from raftctl.cluster.hello import SUPERVISOR, VERSION, Hello
-from raftctl.net.dialer import DialFailure, classify, describe
+from raftctl.net.dialing import DialFailure, classify, describe
 from raftctl.net.endpoints import SocketAddress, candidates, socket_addresses
 from raftctl.net.handshake import Handshake, complete
 from raftctl.util import clock

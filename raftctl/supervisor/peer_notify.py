@@ -20,7 +20,8 @@ from raftctl.cluster.hello import NOTICE, RAFT, SUPERVISOR, VERSION, Hello
 from raftctl.config.schema import NodeConfig
 from raftctl.ipc import PeerEndpoint
 from raftctl.net import frames
-from raftctl.net.endpoints import discard_on_close, socket_addresses
+from raftctl.net.dialing import discard_on_close
+from raftctl.net.endpoints import socket_addresses
 from raftctl.net.handshake import Handshake, advance, send_short
 from raftctl.raft.messages import Release
 from raftctl.raft.wire_format import encode_message

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 from unittest import mock
 
 from raftctl.failover.model import ChangeState
-from raftctl.net.dialer import ConnectionStatus, DialFailure
+from raftctl.net.dialer import ConnectionStatus
+from raftctl.net.dialing import DialFailure
 from raftctl.observe.problems import ProblemCode
 from raftctl.observe.report import StatusReply
 from raftctl.observe.summary import is_critical

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl.failover.model import Report
-from raftctl.net.dialer import ConnectionStatus, DialFailure
+from raftctl.net.dialer import ConnectionStatus
+from raftctl.net.dialing import DialFailure
 from raftctl.server.node_handle import NodeHandle
 from raftctl.server.quorum_watch import Contacts
 from raftctl.server.status import ReplyBuilder

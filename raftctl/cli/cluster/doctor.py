@@ -20,7 +20,7 @@ from raftctl.cli import output
 from raftctl.config.loader import load
 from raftctl.config.own_address import assume_first, find_bind_problem
 from raftctl.config.schema import Config
-from raftctl.net.dialer import describe
+from raftctl.net.dialing import describe
 from raftctl.net.protocol import CommandError
 from raftctl.observe.doctor import DoctorReply, Finding, check_host, status_findings, to_finding
 from raftctl.observe.problems import Problem, ProblemCode, Severity

@@ -28,8 +28,10 @@ from support.fake_network import (
 
 from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
 from raftctl.cluster.hello import PING, RAFT
-from raftctl.net import dialer
-from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer, describe
+from raftctl.net import connection, dialer
+from raftctl.net import dialing as tcp
+from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer
+from raftctl.net.dialing import describe
 from raftctl.net.frames import Frame
 from raftctl.net.handshake import Refused
 from raftctl.net.tcp_info import TcpInfo, read_tcp_info
@@ -41,7 +43,7 @@ from raftctl.util.errors import ProtocolError
 @pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch):
     """Keep a timeout from closing a connection that a test expects to be closed for another reason."""
-    monkeypatch.setattr(dialer, "HANDSHAKE_S", LONG_S)
+    monkeypatch.setattr(connection, "HANDSHAKE_S", LONG_S)
 
 
 @contextlib.contextmanager
@@ -140,7 +142,7 @@ def test_failed_dial_is_reported_with_generation_0_and_retried():
     with dialing(address) as (outbound, events):
         assert events.wait_kind(ConnectionDown, 2) == ConnectionDown(address, 0, "connection refused")
         status = outbound.status()[address]
-        assert (status.connected_since, status.failure) == (None, dialer.DialFailure.CONNECTION_REFUSED)
+        assert (status.connected_since, status.failure) == (None, tcp.DialFailure.CONNECTION_REFUSED)
         with Acceptor(port=address.port) as again:
             again.accept_peer()[0].close()
             events.wait_kind(ConnectionUp)
@@ -151,7 +153,7 @@ def test_invalid_host_name_is_reported_as_unknown(host):
     address = Address(host, 8089)
     with dialing(address) as (outbound, events):
         events.wait_kind(ConnectionDown)
-        assert outbound.status()[address].failure is dialer.DialFailure.UNKNOWN_NAME
+        assert outbound.status()[address].failure is tcp.DialFailure.UNKNOWN_NAME
 
 
 def test_members_reconnect_during_a_dns_outage(monkeypatch):
@@ -279,7 +281,7 @@ def test_refusal_by_either_side_appears_in_the_status():
                 peer.accept_peer(theirs)
             assert events.wait_kind(ConnectionDown).is_up
             status = outbound.status()[peer.address]
-            assert (status.failure, status.refusal_code) == (dialer.DialFailure.REJECTED, refusal.code)
+            assert (status.failure, status.refusal_code) == (tcp.DialFailure.REJECTED, refusal.code)
 
 
 def test_p7_dialer_reports_which_side_has_the_stale_data_directory():
@@ -304,10 +306,10 @@ def test_p7_listener_of_another_cluster_is_identified_although_it_refuses():
 
 
 def test_silent_listener_times_out(monkeypatch):
-    monkeypatch.setattr(dialer, "HANDSHAKE_S", 0.05)
+    monkeypatch.setattr(connection, "HANDSHAKE_S", 0.05)
     with Acceptor() as peer, dialing(peer.address, secrets=(SECRET,)) as (outbound, events):
         events.wait_kind(ConnectionDown)
-        assert outbound.status()[peer.address].failure is dialer.DialFailure.TIMED_OUT
+        assert outbound.status()[peer.address].failure is tcp.DialFailure.TIMED_OUT
 
 
 def test_p8_connection_to_a_non_raftctl_server_is_closed():
@@ -329,13 +331,13 @@ def test_idle_connection_is_pinged():
 def test_ping_is_scheduled_well_before_the_peer_times_out(monkeypatch):
     """Checks the poll timeout rather than elapsed time, so that load does not matter."""
     waits_s = []
-    poll = dialer._poll
+    poll = connection.poll
 
     def polled(poller, until_s):
         waits_s.append(until_s - time.monotonic())
         return poll(poller, until_s)
 
-    monkeypatch.setattr(dialer, "_poll", polled)
+    monkeypatch.setattr(connection, "poll", polled)
     with Acceptor() as peer, dialing(peer.address, silence_ns=200_000_000):
         sock, established = peer.accept_peer()
         assert Incoming(sock, established).next() == Frame(PING, b"")
@@ -389,7 +391,8 @@ def stalled(monkeypatch):
                 return TcpInfo(retransmits=2)
         return TcpInfo()
 
-    monkeypatch.setattr(dialer, "read_tcp_info", read)
+    for module in connection, tcp:
+        monkeypatch.setattr(module, "read_tcp_info", read)
     return addresses
 
 
@@ -549,10 +552,8 @@ def test_close_interrupts_a_hung_handshake():
 
 def test_socket_options_bound_timeouts_and_buffers(monkeypatch):
     seen = []
-    configure = dialer._configure
-    monkeypatch.setattr(
-        dialer, "_configure", lambda sock, *more: (configure(sock, *more), seen.append(sock))[0]
-    )
+    configure = tcp._configure
+    monkeypatch.setattr(tcp, "_configure", lambda sock, *more: (configure(sock, *more), seen.append(sock))[0])
     with Acceptor() as peer, dialing(peer.address, silence_ns=2_000_000_000) as (_, events):
         peer_sock = peer.accept_peer()[0]
         events.wait_kind(ConnectionUp)
@@ -572,9 +573,9 @@ def test_self_connection_releases_the_port():
         sock.bind(("127.0.0.1", 0))
         sock.setblocking(False)
         sockaddr = sock.getsockname()
-        waker = dialer.Waker()
+        waker = tcp.Waker()
         with pytest.raises(ConnectionRefusedError, match="itself"):
-            dialer._connect_one(sock, sockaddr, waker)
+            tcp._connect_one(sock, sockaddr, waker)
         waker.close()
     with socket.socket() as peer:
         peer.bind(sockaddr)
@@ -600,7 +601,7 @@ def test_describe_summarizes_errors(error, text):
 
 @pytest.mark.slow
 def test_wake_never_blocks_or_fails():
-    waker = dialer.Waker()
+    waker = tcp.Waker()
     for _ in range(100_000):
         waker.wake()
     waker.close()

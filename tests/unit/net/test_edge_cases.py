@@ -30,7 +30,7 @@ from support.status_cluster import StatusProbe, roles
 
 from raftctl import actions
 from raftctl.client import CommandClient, transport
-from raftctl.net import dialer, sockets
+from raftctl.net import dialer, dialing, sockets
 from raftctl.net.endpoints import candidates
 from raftctl.net.handshake import Handshake
 from raftctl.net.listener import PeerServer
@@ -162,8 +162,8 @@ def test_host_without_ipv6_tries_the_next_address(monkeypatch):
                 (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)),
             ],
         )
-        monkeypatch.setattr(dialer.socket, "socket", NoIpv6)
-        dialer.connect(candidates(parse(f"tcp://h:{port}")), 10**9, dialer.Waker(), None).close()
+        monkeypatch.setattr(dialing.socket, "socket", NoIpv6)
+        dialing.connect(candidates(parse(f"tcp://h:{port}")), 10**9, dialing.Waker(), None).close()
 
 
 def test_peer_with_shorter_timeouts_stays_connected():
@@ -241,7 +241,7 @@ def test_restarted_peer_is_reached_at_once_despite_a_dead_address(monkeypatch):
         server.start()
         return server
 
-    monkeypatch.setattr(dialer, "CONNECT_S", LONG_S)
+    monkeypatch.setattr(dialing, "CONNECT_S", LONG_S)
     server = serve()
     events = EventLog()
     address = parse(f"tcp://h2:{server.port}")
@@ -254,9 +254,9 @@ def test_restarted_peer_is_reached_at_once_despite_a_dead_address(monkeypatch):
         ],
     )
     dials = threading.Event()
-    connect_one = dialer._connect_one
+    connect_one = dialing._connect_one
     monkeypatch.setattr(
-        dialer,
+        dialing,
         "_connect_one",
         lambda sock, sockaddr, waker: (
             sockaddr[0] == "127.0.0.9" and dials.set(),

@@ -26,9 +26,9 @@ from support.fake_network import (
 from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
 from raftctl.cluster.hello import RAFT
 from raftctl.cluster.networks import Network
-from raftctl.net import dialer, send_queue, streams
+from raftctl.net import connection, dialing, send_queue, streams
 from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer, SecondRoutes
-from raftctl.net.endpoints import discard_on_close
+from raftctl.net.dialing import discard_on_close
 from raftctl.net.frames import encode
 from raftctl.net.listener import FrameIn, PeerServer
 from raftctl.net.probe import probe
@@ -257,7 +257,8 @@ def test_the_node_learns_of_frames_that_neither_network_has_carried(pair, monkey
 def test_a_stalled_connection_is_replaced_within_the_stream(pair, monkeypatch, network):
     pair.start(FIRST, SECOND)
     stalled = pair.dialer._peers[pair.address].connections[network is SECOND].sock
-    monkeypatch.setattr(dialer, "read_tcp_info", lambda sock: TcpInfo(retransmits=2 * (sock is stalled)))
+    for module in connection, dialing:
+        monkeypatch.setattr(module, "read_tcp_info", lambda sock: TcpInfo(retransmits=2 * (sock is stalled)))
     pair.send()
     wait_until(lambda: stalled.fileno() < 0)
     pair.relays[other(network)].cut()
@@ -267,8 +268,9 @@ def test_a_stalled_connection_is_replaced_within_the_stream(pair, monkeypatch, n
 def test_a_new_stream_resets_the_stalled_connection_on_the_other_network(pair, monkeypatch):
     up = pair.start(SECOND)
     stalled = pair.dialer._peers[pair.address].sock
-    monkeypatch.setattr(dialer, "_start_attempt", lambda *_: None)
-    monkeypatch.setattr(dialer, "read_tcp_info", lambda sock: TcpInfo(retransmits=2 * (sock is stalled)))
+    monkeypatch.setattr(dialing, "_start_attempt", lambda *_: None)
+    for module in connection, dialing:
+        monkeypatch.setattr(module, "read_tcp_info", lambda sock: TcpInfo(retransmits=2 * (sock is stalled)))
     pair.relays[FIRST].is_cut = False
     pair.events.wait_kind(ConnectionUp, 2)
     assert ConnectionDown(pair.address, up.generation, "stalled") in pair.events.all
@@ -331,11 +333,11 @@ def test_the_second_network_is_added_and_removed_within_the_stream(pair):
 def test_a_lost_network_is_in_the_status_and_the_log(pair, monkeypatch, caplog, network):
     caplog.set_level(logging.INFO)
     pair.start(FIRST, SECOND)
-    monkeypatch.setattr(dialer, "LOST_S", 3600)
+    monkeypatch.setattr(connection, "LOST_S", 3600)
     pair.relays[network].cut()
     pair.wait_for(other(network))
     assert pair.lost() == []
-    monkeypatch.setattr(dialer, "LOST_S", 0)
+    monkeypatch.setattr(connection, "LOST_S", 0)
     assert pair.lost() == [network]
     assert pair.dialer.status()[pair.address].problem is None
     wait_until(lambda: f"on the {network.value} network: connection" in caplog.text)

@@ -16,7 +16,8 @@ from raftctl.failover.checks import Verdict
 from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
 from raftctl.failover.model import Eligibility, State
 from raftctl.kv.takeover_record import Pause, Record
-from raftctl.net.dialer import ConnectionStatus, DialFailure
+from raftctl.net.dialer import ConnectionStatus
+from raftctl.net.dialing import DialFailure
 from raftctl.observe.diagnosis import STALE_LOCK_NS, connection_code, diagnose
 from raftctl.observe.problems import Problem
 from raftctl.observe.problems import ProblemCode as Code

@@ -23,7 +23,7 @@ from raftctl.cluster.switchover import encode_transfer
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Report, StopConfirmed
 from raftctl.kv.takeover_record import Pause, decode
-from raftctl.net.dialer import DialFailure
+from raftctl.net.dialing import DialFailure
 from raftctl.net.probe import ProbeResult
 from raftctl.net.protocol import CommandError
 from raftctl.raft.configuration import configuration
