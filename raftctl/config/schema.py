@@ -150,6 +150,8 @@ class NodeConfig(NamedTuple):
     replication: Replication | None = None
     second_network: str | None = None
     """A subnet in canonical form, such as "192.168.9.0/24"."""
+    same: tuple[str, ...] = ()
+    """The paths that must be equal on all servers, and then the exclusions, which begin with "!". Sorted."""
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
@@ -203,6 +205,8 @@ _UNIT_TYPES = ("service", "socket", "target", "mount", "automount", "swap", "tim
 LIST_LIMIT = 32
 # The maximum number of scripts in `check` or `monitor`.
 CHECK_LIMIT = 8
+# The entries of "same" must fit into a member's report, and pass its filter for a shell's expansions.
+_COMPARED_PATH_LIMIT = 200
 _DEVICE = re.compile(r"/dev/[A-Za-z0-9_.:/-]{1,59}\Z")
 _USER = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,30}\$?\Z")
 
@@ -414,6 +418,35 @@ def path(value: Any) -> str:
     if written.startswith("~"):
         raise UsageError(f"{excerpt(written)}: ~ is not expanded; use an absolute path")
     return written
+
+
+def compared_path(value: Any) -> str:
+    """Parse an entry of "same": an absolute path, or "!" and a glob pattern for absolute paths.
+
+    >>> compared_path("/etc//nginx/"), compared_path("!*.bak")
+    ('/etc/nginx', '!*.bak')
+    >>> compared_path("!ssl")
+    Traceback (most recent call last):
+    raftctl.util.errors.UsageError: "!ssl" must match a whole path; begin it with "!/" or "!*"
+    """
+    written = text(value, '"/etc/nginx"')
+    if not written.isprintable() or len(written.encode()) > _COMPARED_PATH_LIMIT or {*"$`"} & {*written}:
+        raise _expected(f"a printable path of at most {_COMPARED_PATH_LIMIT} bytes, without $ or `", value)
+    parts = [part for part in written.split("/") if part not in ("", ".")]
+    if written.startswith("!"):
+        if not written.startswith(("!/", "!*")):
+            raise UsageError(f'{excerpt(written)} must match a whole path; begin it with "!/" or "!*"')
+        return "/".join(parts)
+    if not written.startswith("/") or not parts or ".." in parts:
+        raise _expected('the absolute path of a file or directory, such as "/etc/nginx"', value)
+    if "*" in written or "?" in written:
+        raise UsageError(f"{excerpt(written)}: only an exclusion may have wildcards; list the directory")
+    return "/" + "/".join(parts)
+
+
+def _same(value: Any) -> tuple[str, ...]:
+    entries = one_or_more(compared_path, "paths")(value)
+    return tuple(sorted(entries, key=lambda entry: (entry.startswith("!"), entry)))
 
 
 def level(value: Any) -> str:
@@ -782,6 +815,7 @@ KEYS = (
     Key("logLevel", _ANY, level, "log_level", TEXT, _RELOAD, _LOCAL, _KEPT, None),
     Key("services", _NODE, _units, "services", LIST, _RELOAD, _CANDIDATES, _DROPPED, None),
     Key("exclusiveDisks", _NODE, _mounts, "exclusive_disks", LIST, _RELOAD, _CANDIDATES, _KEPT, None),
+    Key("same", _ANY, _same, "same", LIST, _RELOAD, _CANDIDATES, _DROPPED, None),
     Key("events", _ANY, parse_events, "events", None, _RELOAD, _CANDIDATES, _FILTERED, _named_scripts),
     Key("check", _ANY, parse_checks, "checks", None, _RELOAD, _CANDIDATES, _DROPPED, _script_list),
     Key("monitor", _ANY, parse_monitors, "monitors", None, _RELOAD, _CANDIDATES, _DROPPED, _script_list),

@@ -39,6 +39,8 @@ _RETRY_DELAYS_NS = (2 * SECOND, 4 * SECOND, 8 * SECOND, INTERVAL_NS)
 PROBLEM_LIMIT = 20
 # In characters, for the first line.
 SUMMARY_LIMIT = 200
+# The `member` of a problem that only shows while all of them report.
+EVERY_MEMBER = "*"
 _POLL_NS = SECOND
 _STANDBY_POLL_NS = 5 * SECOND
 
@@ -258,6 +260,7 @@ class Alerts:
     def _observe_absence(self, subject: Subject, now_ns: int) -> None:
         tracked = self._tracked[subject]
         is_hidden = subject.member in self._seen.silent if subject.member else self._seen.role is Role.UNKNOWN
+        is_hidden = is_hidden or (subject.member == EVERY_MEMBER and bool(self._seen.silent))
         if is_hidden and tracked.told is not _Told.NOTHING:
             self._tracked[subject] = tracked._replace(gone_ns=None)
         elif tracked.gone_ns is None:

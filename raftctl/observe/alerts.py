@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftctl.failover.alerts import (
     DELAYED_NS,
+    EVERY_MEMBER,
     OUTAGE_NS,
     PROBLEM_LIMIT,
     PROMPT_NS,
@@ -55,6 +56,16 @@ _PLANNED = (
     Reason.DAEMON_STOPPED,
     Reason.HOST_REBOOT,
     Reason.HOST_SHUTDOWN,
+)
+# These have not cleared just because one of the hosts that differ is away.
+_COMPARISONS = (
+    ProblemCode.FILES_DIFFER,
+    ProblemCode.SAFEGUARDS_DIFFER,
+    ProblemCode.VIP_DIFFERS,
+    ProblemCode.SERVICES_DIFFER,
+    ProblemCode.REPLICATION_DIFFERS,
+    ProblemCode.COMMANDS_DIFFER,
+    ProblemCode.STORE_LIMITS_DIFFER,
 )
 _DOWN = (ProblemCode.RESOURCES_DOWN, ProblemCode.MONITOR_FAILING)
 _OUTAGE = Subject(ProblemCode.RESOURCES_DOWN.value)
@@ -137,7 +148,7 @@ def _observe_problem(status: StatusReply, problem: ProblemReport) -> ObservedPro
     if is_new and problem.code is ProblemCode.DATABASE_UNFIT:
         delay_ns = RESTART_NS
     return ObservedProblem(
-        Subject(code.value, member),
+        Subject(code.value, EVERY_MEMBER if code in _COMPARISONS else member),
         _line(problem.problem),
         _line(problem.hint or ""),
         delay_ns,

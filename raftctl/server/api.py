@@ -276,8 +276,9 @@ class CommandHandlers:
     def _doctor(self, request: Empty, timeout_s: float, caller: Caller) -> DoctorReply:
         end_s = time.monotonic() + timeout_s
         status = self.cluster_status(timeout_s / 2)
+        left_s = max(end_s - time.monotonic(), 0.001)
         return examine_cluster(
-            status, self._report, self._pending, self._history, max(end_s - time.monotonic(), 0.001)
+            self._handle.config, status, self._report, self._pending, self._history, left_s
         )
 
     def _read_history(self, request: HistoryRequest, timeout_s: float, caller: Caller) -> HistoryReply:

@@ -58,6 +58,7 @@ from raftctl.server.alert_observer import AlertObserver
 from raftctl.server.api import CommandHandlers
 from raftctl.server.doctor import DOCTOR, DoctorReporter
 from raftctl.server.fence_test import request_fence_test
+from raftctl.server.file_listing import FileLister
 from raftctl.server.inbox import DiskSpaceChanged, Inbox, NodeCall, PeerDialed, Wake
 from raftctl.server.listeners import ClientListeners
 from raftctl.server.loop import NodePorts, TickLoop
@@ -392,7 +393,8 @@ class RunningNode:
 
     def _make_ports(self) -> Ports:
         topics = {STATUS: lambda timeout_s: self._replies.report(), DOCTOR: self._report.make}
-        remote = RemoteActions(self._inbox, self._handlers.handle, topics)
+        files = FileLister(lambda: self._handle.config)
+        remote = RemoteActions(self._inbox, self._handlers.handle, {**topics, **files.topics})
         quorum = Quorum(
             self._identity.instance, self._contacts, self._config.election_max_ns, self._handle.name
         )

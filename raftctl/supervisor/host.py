@@ -33,6 +33,7 @@ from raftctl.resources.event_hooks import EventHooks
 from raftctl.resources.failed_starts import FailedStarts
 from raftctl.resources.fence import Fence
 from raftctl.resources.fence_test import FenceTester
+from raftctl.resources.file_watch import FileWatch
 from raftctl.resources.lead import CommandDriver
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.manager import LINUX, Platform, ResourceManager, load_journal
@@ -113,6 +114,7 @@ class Host:
         self._disk = DiskCheck(context, context.config.data_dir, platform.probe_disk, post)
         self._writes = self.writes_type(context, context.config.data_dir)
         self._watchdog = WatchdogCheck(context, platform.inspect_watchdog, self.resources)
+        self._files = FileWatch(context)
         self._interfaces: dict[VirtualAddress, InterfaceWatch] = {}
         self._watch_interfaces(may_block=True)
 
@@ -178,6 +180,7 @@ class Host:
             part.reload()
         self.fence_tester.reload()
         self.placement.reload()
+        self._files.reload()
         self._watch_interfaces(may_block=False)
         deferred = [each.name for each in self.resources.report.changes if each.state is ChangeState.DEFERRED]
         if not deferred:
@@ -216,6 +219,7 @@ class Host:
             self._monitors,
             self._disk,
             self._writes,
+            self._files,
             self._watchdog,
             self._dropins,
             self._keeper,

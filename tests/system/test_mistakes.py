@@ -78,6 +78,7 @@ MISTAKES = (
     ),
     Mistake("services", "the wrong order", UNITS[::-1], REPORTED, "change_deferred"),
     Mistake("exclusiveDisks", "a path instead of a unit", "/srv/data", REFUSED),
+    Mistake("same", "a misspelled path", "/etc/ngnix", REPORTED, "files_not_compared"),
     Mistake("vip", "a missing interface", {"address": "192.0.2.50", "dev": "missing0"}, REFUSED),
     Mistake("events", "a missing script", {**HOOKS, "leader": "recrod"}, REFUSED),
     Mistake("events", "a failing leader hook", {**HOOKS, "leader": "fail"}, REPORTED, "change_deferred"),

@@ -41,15 +41,20 @@ _ERROR_TAGS = ("] ERROR ", "] CRITICAL ")
 _SCRIPT_TAGS = ("[Event:", "[Check]", "[Monitor]")
 # How many lines to show. The supervisor logs two of its own after the node's fatal error.
 _ERROR_LINES = 3
+# A finding → the problem of `status` that says less about the same thing.
+_REPLACES = {
+    ProblemCode.SCRIPT_UNUSABLE: ProblemCode.SCRIPT_UNUSABLE,
+    ProblemCode.FILE_DIFFERS: ProblemCode.FILES_DIFFER,
+    ProblemCode.FILES_NOT_COMPARED: ProblemCode.FILES_NOT_COMPARED,
+}
 
 
 def run(options: argparse.Namespace) -> int:
     """Print the findings; return NO if there is a problem or something could not be checked."""
     reply = _run_checks(options)
     if reply.status:
-        found = status_findings(reply.status)
-        if any(each.code is ProblemCode.SCRIPT_UNUSABLE for each in reply.findings):  # these say why
-            found = [each for each in found if each.code is not ProblemCode.SCRIPT_UNUSABLE]
+        replaced = {_REPLACES.get(each.code) for each in reply.findings}
+        found = [each for each in status_findings(reply.status) if each.code not in replaced]
         reply = reply._replace(findings=(*found, *reply.findings))
     output.show(codec.encode(reply), "\n".join(_format(reply.findings)), as_json=options.json)
     passed = all(finding.result in (Severity.OK, Severity.WARNING) for finding in reply.findings)

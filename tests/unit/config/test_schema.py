@@ -6,6 +6,7 @@ import json
 import re
 
 import pytest
+from support.keys import write_secret
 
 from raftctl.config import reloading, schema
 from raftctl.config.loader import load
@@ -15,6 +16,7 @@ from raftctl.config.spelling import fold
 # A value for each key that has scripts, or that a witness does not keep.
 SAMPLES = {
     "services": ["db"],
+    "same": "!*.bak",
     "events": {"leader": "./leader.sh", "start": "./start.sh"},
     "check": "./check.sh",
     "monitor": "./monitor.sh",
@@ -28,6 +30,8 @@ SAMPLES = {
 
 @pytest.fixture
 def node_with(tmp_path):
+    write_secret(tmp_path / "secret")
+
     def node_with(**keys):
         path = tmp_path / "config.json"
         path.write_text(json.dumps({"address": "localhost:8089", **keys}))

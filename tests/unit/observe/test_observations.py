@@ -69,6 +69,19 @@ def test_p5_no_alert_says_cleared_when_the_failure_of_a_lasting_failed_start_exp
     assert sent == [(0, False), (2, True)]
 
 
+def test_difference_alerts_after_ten_minutes_and_does_not_clear_while_a_host_is_away():
+    alerts = Alerts(running_term=7)
+    differs = observe(problem(ProblemCode.FILES_DIFFER))._replace(silent=())
+    away = observe()
+    sent = []
+    for second, seen in enumerate([differs] * 700 + [away] * 200 + [away._replace(silent=())] * 100):
+        alerts.observe(seen, second * SECOND)
+        if alerts.take(second * SECOND):
+            alerts.finish(second * SECOND, succeeded=True)
+            sent.append(second // 100)
+    assert sent == [6, 9]
+
+
 def test_move_is_announced_once_the_resources_run():
     change = LeaderChangeSummary(address("h2"), text="h2 drained")
     assert observe(resources=ResourceSummary(State.STARTING), leader_change=change).running_term == 0

@@ -278,6 +278,7 @@ RELOADED = {
     "second_network": "10.9.0.0/24",
     "services": ("db.service",),
     "exclusive_disks": ("srv.mount",),
+    "same": ("/etc/nginx",),
     "virtual_addresses": (VirtualAddress("10.0.0.50", 32),),
     "events": (("leader", Script(ARGV, 1)),),
     "follower_omits_required": True,

@@ -1,0 +1,135 @@
+"""Which files count for "same", and what of them leaves the host."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+
+import pytest
+from support.keys import KEY_A, KEY_B
+
+from raftctl.config import locate
+from raftctl.config.schema import NodeConfig
+from raftctl.resources import file_digests
+from raftctl.resources.file_digests import Tree
+from raftctl.resources.systemd import dropins
+from raftctl.util.addresses import Address
+
+NODE = NodeConfig("", Address("h1", 1), secrets=(KEY_A,))
+
+
+@pytest.fixture
+def etc(tmp_path):
+    etc = tmp_path / "etc"
+    (etc / "sites").mkdir(parents=True)
+    (etc / "main.conf").write_text("a")
+    (etc / "sites/one").write_text("b")
+    (etc / "link").symlink_to("sites/one")
+    return etc
+
+
+def names(path, same=(), mounts=()):
+    tree = Tree(str(path), same, [str(mount) for mount in mounts])
+    assert not tree.error
+    return sorted(os.path.relpath(each, path) for each in tree.files)
+
+
+@pytest.mark.parametrize(
+    "edit, is_different",
+    [
+        (lambda etc: (etc / "sites/one").write_text("c"), True),
+        (lambda etc: (etc / "sites/empty").touch(), True),
+        (lambda etc: (etc / "main.conf").rename(etc / "main.old"), True),
+        (lambda etc: ((etc / "link").unlink(), (etc / "link").symlink_to("main.conf")), True),
+        (lambda etc: (etc / "main.conf").chmod(0o600), False),
+        (lambda etc: os.utime(etc / "main.conf", (1, 1)), False),
+        (lambda etc: (etc / "empty").mkdir(), False),
+    ],
+)
+def test_only_names_contents_and_link_targets_count(etc, edit, is_different):
+    before = Tree(str(etc), ()).summarize()
+    edit(etc)
+    assert (Tree(str(etc), ()).summarize() != before) == is_different
+
+
+def test_special_files_are_skipped_and_links_are_not_followed(etc, monkeypatch):
+    monkeypatch.chdir(etc)
+    os.mkfifo("fifo")
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("socket")
+    for name, target in ("loop", "loop"), ("up", ".."), ("zero", "/dev/zero"):
+        (etc / name).symlink_to(target)
+    assert names(etc) == ["link", "loop", "main.conf", "sites/one", "up", "zero"]
+
+
+def test_listed_path_may_be_a_file_or_a_link(etc, tmp_path):
+    (tmp_path / "alias").symlink_to(etc)
+    assert names(tmp_path / "alias") == names(etc)
+    assert names(etc / "main.conf") == ["."]
+
+
+def test_exclusion_matches_whole_paths_and_takes_a_directory_with_its_contents(etc):
+    assert names(etc, [f"!{etc}/sites"]) == ["link", "main.conf"]
+    assert names(etc, ["!*.conf", "!*/o?e"]) == ["link"]
+    assert names(etc, [f"!{etc}/main"]) == names(etc)
+
+
+def test_nothing_is_read_below_a_managed_mount(etc, tmp_path):
+    (tmp_path / "alias").symlink_to(etc)
+    for path in etc, tmp_path / "alias":
+        assert names(path, mounts=[etc / "sites", etc / "main"]) == ["link", "main.conf"]
+        assert names(path / "only-on-the-leader", mounts=[etc]) == []
+
+
+def test_managed_mounts_include_the_parts_of_a_listed_unit(tmp_path, monkeypatch):
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
+    (tmp_path / "srv-b.mount.d").mkdir()
+    with open(dropins.path_of(str(tmp_path), "srv-b.mount"), "w", encoding="utf-8") as file:
+        file.write(dropins.render("raftctl", "srv-b.mount"))
+    node = NODE._replace(services=("srv-a.mount", "app.target"))
+    assert file_digests.managed_mounts(node) == ["/srv/a", "/srv/b"]
+
+
+@pytest.mark.parametrize("limit, enough", [("ENTRY_LIMIT", 4), ("BYTE_LIMIT", 2), ("DEPTH_LIMIT", 2)])
+def test_tree_over_a_limit_has_an_error_instead_of_some_files(etc, monkeypatch, limit, enough):
+    monkeypatch.setattr(file_digests, limit, enough)
+    assert len(names(etc)) == 3
+    monkeypatch.setattr(file_digests, limit, enough - 1)
+    tree = Tree(str(etc), ())
+    assert "limit" in tree.error and not tree.files
+
+
+def test_missing_path_is_an_error(etc):
+    assert Tree(str(etc / "typo"), ()).error == "no such file or directory"
+
+
+def test_unreadable_file_counts_by_its_size(etc, monkeypatch):
+    def refuse(path, flags, *args, real=os.open, **options):
+        if os.path.basename(path) in ("main.conf", "sites") and not flags & os.O_PATH:
+            raise PermissionError(13, "Permission denied")
+        return real(path, flags, *args, **options)
+
+    monkeypatch.setattr(os, "open", refuse)
+    before = Tree(str(etc), ())
+    assert sorted(before.unread) == [f"{etc}/main.conf", f"{etc}/sites"]
+    (etc / "main.conf").write_text("longer")
+    assert Tree(str(etc), ()).summarize() != before.summarize()
+    assert Tree(str(etc / "sites"), ()).error == "permission denied"
+
+
+def test_digests_depend_on_the_private_key_and_the_path():
+    fingerprint = hashlib.sha256(b"password").digest()
+
+    def sign(*secrets):
+        return file_digests.sign(NODE._replace(secrets=secrets), {"/a": fingerprint, "/b": fingerprint}, {})
+
+    one = sign(KEY_A).digests
+    other = sign(KEY_A._replace(private_key=KEY_B.private_key)).digests
+    assert len({*one.values(), *other.values()}) == 4
+    assert sign(KEY_A, KEY_B).digests["/a"].split()[0] == one["/a"]
+
+
+def test_name_that_is_not_utf8_is_escaped(etc):
+    (etc / os.fsdecode(b"caf\xe9")).touch()
+    assert f"{etc}/caf\\xe9" in file_digests.sign(NODE, Tree(str(etc), ()).files, {}).digests
