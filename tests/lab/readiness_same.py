@@ -141,10 +141,9 @@ def same_mixed(site):
     expect(all(row["report"] for row in members), "1.6.19 cannot read the reports")
 
 
-def _follow_recipe(site, recipe, name, seed):
+def _follow_recipe(site, recipe, name):
     password = f"(umask 077; echo password-of-the-lab > /etc/raftctl/{name}.password)"
     output, _ = site.on(SERVERS, f"{password} && raftctl recipe {recipe} /root/{name} && /root/{name}/setup")
-    site.run("h1", seed)
     keys = json.loads(f"{{{output.splitlines()[-1]}}}")
     expect(keys["same"], f"{recipe} does not set the key")
     site.install(services=None, **keys)
@@ -157,16 +156,15 @@ def _follow_recipe(site, recipe, name, seed):
 def same_redis(site):
     """The keys that the recipe for Redis prints stay quiet through switchovers."""
     site.on(SERVERS, "sed -i /^rdb-key-save-delay/d /etc/redis/redis.conf")
-    _follow_recipe(site, "redis", "redis", "redis-cli -a password-of-the-lab set a 1")
-    print(*site.on(SERVERS, "sha256sum /etc/redis/redis.conf"), sep="\n")
+    _follow_recipe(site, "redis", "redis")
 
 
 def same_postgres(site):
     """Likewise for PostgreSQL, until a client is admitted on the leader only."""
     _install(site, "postgresql", "pg_ctlcluster")
     site.on(SERVERS, "systemctl enable postgresql && systemctl restart postgresql")
-    seed = "cd / && runuser -u postgres -- psql -c 'create table a ()'"
-    _follow_recipe(site, "postgres-replica", "postgres", seed)
+    site.run("h1", "cd / && runuser -u postgres -- psql -c 'create table a ()'")
+    _follow_recipe(site, "postgres-replica", "postgres")
     site.run(site.leader, f"echo 'host all all 10.77.0.0/24 scram-sha-256' >> {HBA}")
     _await_problems(site, "files_differ")
     _expect_findings(site, ("file_differs", HBA))

@@ -40,7 +40,8 @@ class Settings:
     virtual_addresses = ()
     services = ()
     events = ()
-    checks = ()
+    checks = monitors = same = ()
+    fence = alert = None
     store_limit = 1000
     watchdog = None
     replication = None
