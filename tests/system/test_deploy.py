@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pty
+import shutil
 import signal
 
 import pytest
@@ -66,6 +67,27 @@ def test_a_first_installation_needs_only_the_configuration(hosts):
     refuse(hosts, "--overwrite", status=USAGE, says="would lock out")
 
 
+def test_the_data_of_another_cluster_is_refused(hosts):
+    first, second, third = hosts.names
+    hosts.deploy()
+    hosts.close()
+    shutil.rmtree(hosts.etc(third))
+    (hosts.top / third / "etc/systemd/system/raftctl.service").unlink()
+    hosts.configure(clusterNodes=[third], witness=None)
+    hosts.names = [third]
+    refuse(hosts, status=USAGE, says=f"{third} belongs to another cluster, with {first}, {second}")
+
+
+def test_a_rollback_does_not_take_replication_away(hosts):
+    hosts.deploy()
+    write(hosts.site / "agent", "#!/bin/sh\necho replica empty\n", 0o755)
+    hosts.configure(replication="agent")
+    with hosts.start() as process:
+        read_until(process, "restarted raftctl")
+        process.kill()
+    refuse(hosts, "--rollback", status=USAGE, says='"replication" is not rolled back')
+
+
 def test_a_failure_on_one_host_changes_none(hosts):
     first, second, _ = hosts.names
     hosts.deploy()
@@ -99,7 +121,8 @@ def test_a_failure_on_one_host_changes_none(hosts):
 
 def test_a_failed_trial_restores_the_previous_files(hosts):
     write(hosts.site / "check.sh", PASS, 0o755)
-    hosts.configure(check="check.sh", events={"leader": "true"})
+    check = {"run": "check.sh", "fall": 100}  # a busy machine takes long to test a script
+    hosts.configure(check=check, events={"leader": "true"})
     hosts.deploy()
     before = hosts.read_all()
     term = hosts.status()["state"]["term"]
@@ -108,7 +131,7 @@ def test_a_failed_trial_restores_the_previous_files(hosts):
     assert "the previous files were restored" in hosts.deploy(status=NO)
     assert hosts.read_all() == before
 
-    hosts.configure(check="check.sh", http=None)
+    hosts.configure(check=check, http=None)
     write(hosts.site / "check.sh", FAIL, 0o755)
     assert "the edited script of the check fails" in hosts.deploy(status=NO)
     assert hosts.read_all() == before

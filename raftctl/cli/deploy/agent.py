@@ -61,7 +61,7 @@ def serve() -> None:
         try:
             if isinstance(request, TakeSurvey):
                 secret_name = request.secret_name
-                reply = host_state.survey(secret_name)
+                reply = host_state.survey(request.address, secret_name)
             elif isinstance(request, Stage):
                 staged = host_check.stage(request, secret_name)
                 reply = staged.change

@@ -38,6 +38,7 @@ ResultT = TypeVar("ResultT")
 
 # Holds the new key while a rotation is under way. Like every name with a dot, it is not deployed.
 _NEXT_SECRET = ".secret.next"
+_ROTATION = ("accept the new", "present the new", "drop the old")
 _REPEAT = "repeat the command to finish"
 _UNCHANGED = "nothing was changed"
 
@@ -156,8 +157,10 @@ class _Deployment:
         return self._sessions[host].call(request, reply, functools.partial(_show, host))
 
     def _survey(self) -> AllFacts:
-        request = TakeSurvey(self._site.secret_name)
-        facts = _on_all(self._sessions, lambda host: self._call(host, request=request, reply=HostSurvey))
+        asks = {
+            host: TakeSurvey(self._site.addresses[host], self._site.secret_name) for host in self._sessions
+        }
+        facts = _on_all(asks, lambda host: self._call(host, request=asks[host], reply=HostSurvey))
         plan.check_membership(facts, list(self._site.addresses.values()))
         return facts
 
@@ -243,13 +246,19 @@ class _Deployment:
 
     def _undo(self, error: RaftctlError) -> str:
         """Roll back after `error`, if there are previous files, and return the outcome."""
-        with _adding(f"before that, {error}; to restore the previous files, add --rollback"):
+        retry = "fix the cause, then repeat the command"
+        try:
             facts = self._survey()
             hosts = [host for host, each in facts.items() if each.is_open and each.base is not None]
             if not hosts:
-                return "fix the cause, then repeat the command"
+                return retry
             output.report("a step has failed; rolling back")
-            self._perform(self._plan_rollback(facts, hosts))
+            steps = self._plan_rollback(facts, hosts)
+        except RaftctlError as obstacle:
+            output.report(f"cannot roll back: {obstacle}")
+            return retry
+        with _adding(f"before that, {error}; to finish the rollback, add --rollback"):
+            self._perform(steps)
         return f"the previous files were restored on {', '.join(hosts)}"
 
     def _plan_rollback(self, facts: AllFacts, hosts: Sequence[str]) -> list[DeployStep]:
@@ -259,9 +268,7 @@ class _Deployment:
         return steps
 
     def _rotate(self, secrets: Sequence[bytes]) -> None:
-        for secret, words in zip(
-            secrets, ("accept the new", "present the new", "drop the old")[-len(secrets) :]
-        ):
+        for secret, words in zip(secrets, _ROTATION[-len(secrets) :]):
             output.report(f"all hosts {'would' if self._options.dry_run else 'now'} {words} key")
             self._has_steps = True
             if not self._options.dry_run:
@@ -277,7 +284,8 @@ class _Deployment:
             if not self._options.dry_run:
                 output.write_file(path, content)
             verb = "would save" if self._options.dry_run else "saved"
-            output.report(f"{verb} a secret as {path}; keep it private, and out of git")
+            what = "the cluster's secret" if path == self._site.secret_path else "the new key"
+            output.report(f"{verb} {what} as {path}; keep it private, and out of git")
         self._unsaved.clear()
 
     def _perform(self, steps: Sequence[DeployStep]) -> None:

@@ -65,7 +65,7 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
     files = record.previous if request.files is None else request.files
     program = host_state.find_program()
     status = host_state.ask_status()
-    change = _compare_files(files, record, secret_name, is_rollback=is_rollback)
+    change = _compare_files(files, record, secret_name)
     installs = bool(program.path) and not is_rollback and not _is_this_program(program.path)
     is_stale = status is not None and (record.is_program_new or status.state.version != program.version)
     change = change._replace(
@@ -95,6 +95,9 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         restarts = any(each.restart or each.unit_restart or each.unit_outdated for each in (edit, pending))
         if is_rollback and pending.restart == edit.restart and pending.unit_restart == edit.unit_restart:
             restarts = False  # the daemon never ran with what is being undone
+        if is_rollback and restarts and _has_database(installed) != _has_database(loaded):
+            # Without the key, the database stays read-only, and any server may get the VIP beside its copy.
+            raise UsageError('an edit of "replication" is not rolled back; see: raftctl help replication')
         change = change._replace(applies=applies, restarts=restarts)
         if applies or change.removes or change.upgrades or not status:
             _check(staged, loaded, edit, change, status)
@@ -118,13 +121,17 @@ def find_running(units: Sequence[str]) -> tuple[str, ...]:
     return tuple(unit for unit, state in zip(units, states) if state in ("active", "activating", "reloading"))
 
 
+def _has_database(loaded: Config | None) -> bool:
+    return bool(loaded and loaded.nodes[0].replication)
+
+
 def _is_this_program(path: str) -> bool:
     own = not_none(single_file())
     return os.path.realpath(own) == path or bootstrap.digest_program(path) == bootstrap.digest_program(own)
 
 
 def _compare_files(
-    files: dict[str, SiteFile], record: host_state.DeployRecord, secret_name: str, *, is_rollback: bool
+    files: dict[str, SiteFile], record: host_state.DeployRecord, secret_name: str
 ) -> HostChange:
     names = dict.fromkeys((*files, *(name for name, _ in record.written)))
     present = {name: file for name in names if (file := host_state.read_file(name))}

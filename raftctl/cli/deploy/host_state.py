@@ -21,12 +21,14 @@ from raftctl.cli.deploy.messages import HostSurvey, SiteFile
 from raftctl.cli.install import rolling_restart
 from raftctl.cli.install.svcinstall import PACKAGED_PROGRAM
 from raftctl.config import installed_unit
-from raftctl.config.locate import DEFAULT_CONFIG
+from raftctl.config.locate import DEFAULT_CONFIG, SYSTEM_DATA
 from raftctl.config.schema import Config
 from raftctl.observe.report import StatusReply
 from raftctl.storage.datadir import read_identity
 from raftctl.storage.disk_io import SYSTEM
+from raftctl.storage.side_files import read_peers
 from raftctl.util import codec, node_states
+from raftctl.util.addresses import parse
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.fs import make_parents, write_atomic
 
@@ -129,11 +131,11 @@ def load_installed() -> Config | None:
     return None
 
 
-def _find_data_dirs(installed: Config | None) -> tuple[str, ...]:
+def _find_data_dirs() -> tuple[str, ...]:
     _, unit = installed_unit.find_unit(DEFAULT_CONFIG)
+    installed = None if unit else load_installed()
     return (
-        *installed_unit.data_dirs_of(unit),
-        *(node.data_dir for node in (installed.nodes if installed else ())),
+        tuple(node.data_dir for node in installed.nodes) if installed else installed_unit.data_dirs_of(unit)
     )
 
 
@@ -144,7 +146,7 @@ def find_daemon() -> client.Daemon:
 def ask_status() -> StatusReply | None:
     """Return the daemon's status, or None if none is running. Raises `RaftctlError` if it does not answer."""
     end_s = time.monotonic() + REQUEST_TIMEOUT_S
-    data_dirs = _find_data_dirs(load_installed())
+    data_dirs = _find_data_dirs()
     while any(map(ipc.has_supervisor, data_dirs)):
         try:
             return find_daemon().call(actions.STATUS, actions.StatusRequest(), REQUEST_TIMEOUT_S)
@@ -161,15 +163,16 @@ def is_active(status: StatusReply) -> bool:
     return status.state.state == node_states.LEADER
 
 
-def survey(secret_name: str) -> HostSurvey:
+def survey(address: str, secret_name: str) -> HostSurvey:
     record = read_record()
-    installed = load_installed()
     secret = read_file(secret_name) if secret_name else None
-    identities = filter(None, (read_identity(SYSTEM, path) for path in _find_data_dirs(installed)))
+    # A host may have data of an earlier installation, and nothing else.
+    data_dir, *_ = *_find_data_dirs(), os.path.join(SYSTEM_DATA, str(parse(address).port))
+    identity = read_identity(SYSTEM, data_dir)
     facts = HostSurvey(
         secret=secret.content if secret else b"",
-        cluster_id=next((identity.cluster_id for identity, _ in identities), ""),
-        members=tuple(map(str, installed.nodes[0].cluster_nodes)) if installed else (),
+        cluster_id=identity[0].cluster_id if identity else "",
+        members=(address, *(peer["address"] for peer in read_peers(data_dir))),
         deployment=record.deployment,
         base=record.base if record.was_installed else None,
         is_open=record.is_open,

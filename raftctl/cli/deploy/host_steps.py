@@ -155,13 +155,10 @@ class StepRunner:
             )
         )
 
-    def _write_files(self) -> None:
-        staged = self._staged
+    def _write_files(self, wanted: dict[str, SiteFile]) -> None:
         # The configuration goes last, because it may name the others.
-        names = sorted(staged.change.writes, key=lambda name: name == CONFIG)
-        files = {
-            name: staged.files[name] for name in names if host_state.read_file(name) != staged.files[name]
-        }
+        names = sorted(wanted, key=lambda name: name == CONFIG)
+        files = {name: wanted[name] for name in names if host_state.read_file(name) != wanted[name]}
         if not files:
             return
         record = read_record()
@@ -207,7 +204,7 @@ class StepRunner:
         if change.installs:
             self._install_program()
         if with_files:
-            self._write_files()
+            self._write_files(self._staged.files)
         if (change.restarts or change.upgrades) and self._is_cut_off():
             self._say("this host has no quorum to lose, so it restarts at once")
             run_systemctl(SYSTEMD, ["stop", f"{self._staged.loaded.service_name}.service"])
@@ -244,16 +241,20 @@ class StepRunner:
         return ask_status() is not None and not _wait_until(has_stake, _ELECTION_S)
 
     def _try(self) -> None:
-        self._write_files()
-        self._raftctl("apply", *["--no-restart"] * self._staged.change.restarts)
+        staged = self._staged
+        scripts = [name for name in staged.change.writes if name not in (CONFIG, staged.secret_name)]
+        before = {name: file for name in scripts if (file := host_state.read_file(name))}
+        self._write_files(staged.files)
+        self._raftctl("apply", *["--no-restart"] * staged.change.restarts)
         status = ask_status()
+        if not status or status.pause or status.resources.changes:
+            return
         # The daemon tests a changed command, but does not notice that its script has changed.
-        for name in (
-            self._staged.edited_probes if status and not (status.pause or status.resources.changes) else ()
-        ):
+        for name in staged.edited_probes:
             try:
                 self._raftctl("hook", "test", name)
             except RaftctlError:
+                self._write_files(before)  # at once, because a few more failures would cause a failover
                 raise RaftctlError(f"the edited script of the {name} fails") from None
 
     def _confirm(self) -> None:

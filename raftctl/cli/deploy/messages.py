@@ -20,6 +20,7 @@ class SiteFile(NamedTuple):
 class TakeSurvey(NamedTuple):
     """Asks for `HostSurvey`. `secret_name` is the secret's file in /etc/raftctl, or "" if it is not there."""
 
+    address: str
     secret_name: str
 
 
@@ -28,7 +29,7 @@ class HostSurvey(NamedTuple):
 
     secret: bytes = b""
     cluster_id: str = ""
-    members: tuple[str, ...] = ()  # as the daemon knows them, or else as the installed file lists them
+    members: tuple[str, ...] = ()  # as the daemon knows them, or last knew them
     voters: tuple[str, ...] = ()
     connected: tuple[str, ...] = ()
     is_running: bool = False

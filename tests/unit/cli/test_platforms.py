@@ -9,7 +9,7 @@ import pytest
 from support.paths import TOP
 
 from raftctl.cli.install import pyz
-from raftctl.util.exit_status import USAGE
+from raftctl.util.exit_status import UNREACHABLE, USAGE
 from raftctl.util.secret import parse_secrets
 
 # Removes what Python has only on Linux. The standard modules that depend on the platform are loaded first.
@@ -85,6 +85,14 @@ def test_pack_builds_the_same_file_on_macos(run_on, tmp_path):
     done = run_on(MACOS, "pack")
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "raftctl.pyz").read_bytes() == pyz.archive(compiled=False)
+
+
+@pytest.mark.slow
+def test_deploy_gets_as_far_as_ssh_on_macos(run_on, tmp_path, monkeypatch):
+    (tmp_path / "config.json").write_text('{"clusterNodes": ["h1", "h2", "h3"], "vip": "10.0.0.50"}')
+    monkeypatch.setenv("RAFTCTL_SSH", "sh -c 'echo no route >&2; exit 255'")
+    done = run_on(MACOS, "deploy .")
+    assert done.returncode == UNREACHABLE and "h3: no route" in done.stderr, done.stderr
 
 
 def test_keygen_works_on_macos(run_on, tmp_path, monkeypatch):
