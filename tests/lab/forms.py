@@ -34,13 +34,20 @@ def install(lab, host, form):
 
 
 @functools.cache
+def files(directory, form):
+    """Return a directory with a copy of this checkout, or with the wheels of raftctl and pip."""
+    checkout = os.path.join(directory, "checkout")
+    os.mkdir(checkout)
+    subprocess.run(["cp", "-R", *_SOURCES, checkout], cwd=TOP, check=True)
+    if form != "wheel":
+        return checkout
+    wheels = os.path.join(directory, "wheels")
+    if subprocess.call([sys.executable, "-m", "pip", "wheel", "--quiet", "-w", wheels, checkout, "pip"]):
+        raise CannotRun("pip cannot build the wheel")
+    return wheels
+
+
+@functools.cache
 def _archive(directory, form):
-    """Return the path of files.tar, with a copy of this checkout, or the wheels of raftctl and pip."""
-    files = os.path.join(directory, "checkout")
-    os.mkdir(files)
-    subprocess.run(["cp", "-R", *_SOURCES, files], cwd=TOP, check=True)
-    if form == "wheel":
-        source, files = files, os.path.join(directory, "wheels")
-        if subprocess.call([sys.executable, "-m", "pip", "wheel", "--quiet", "-w", files, source, "pip"]):
-            raise CannotRun("pip cannot build the wheel")
-    return shutil.make_archive(os.path.join(directory, "files"), "tar", files)
+    """Return the path of files.tar, which holds `files`."""
+    return shutil.make_archive(os.path.join(directory, "files"), "tar", files(directory, form))
