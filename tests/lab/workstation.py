@@ -1,63 +1,53 @@
-"""Runs documented commands on the operator's machine, whose ssh and scp reach the lab hosts."""
+"""Runs the README's commands on the operator's machine, whose stand-in for ssh reaches the lab hosts."""
 
 import json
 import os
 import shlex
 import subprocess
+from pathlib import Path
 
 from hosts import BOOT_LIMIT_S, HOSTS, TOP, expect, in_parallel
 from support.readme import Section
 
-# Stand-ins for the documented commands that reach a host. The array LAB holds the `lab` command.
-REMOTE_SHELL = """\
-ssh() { "${LAB[@]}" run "${1#root@}" -- sh -c "${*:2}"; }
-scp() {
-    [ "$1" != -p ] || shift
-    case $1 in
-    root@*) "${LAB[@]}" pull "${@#root@}" ;;
-    *) "${LAB[@]}" push "${@#root@}" ;;
-    esac
-}
-"""
+# Takes `OPTIONS -- HOST COMMAND`. The hosts need no sshd.
+_SSH = 'while [ "$1" != -- ]; do shift; done; host=$2; shift 2; exec {lab} run "$host" -- sh -c "$*"'
 
 
-def run_as_operator(lab, script, directory):
-    """Run a bash script whose ssh and scp reach the lab hosts, and return its standard output."""
+def save(lab, name, text):
+    """Save a file in the operator's checkout."""
+    path = Path(lab.directory, "checkout", name)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text, encoding="utf-8")
+
+
+def run_as_operator(lab, command, status=0):
+    """Run a shell command in the operator's checkout, and expect its exit status."""
+    checkout = Path(lab.directory, "checkout")
+    if not (checkout / "raftctl.py").exists():
+        (checkout / "raftctl.py").symlink_to(Path(TOP, "raftctl.py"))
+    ssh = shlex.join(["sh", "-c", _SSH.format(lab=shlex.join(lab.command)), "ssh"])
+    print(f"    op# {command.strip()}", flush=True)
     done = subprocess.run(
-        ["bash", "-ec", f"LAB=({shlex.join(lab.command)})\n{REMOTE_SHELL}{script}"],
-        cwd=directory,
-        env=dict(os.environ, TMPDIR=directory),
+        [*lab.command, "run", "op", "--", "sh", "-c", command],
+        cwd=checkout,
+        env=dict(os.environ, RAFTCTL_SSH=ssh),
         stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        text=True,
         timeout=BOOT_LIMIT_S,
         check=False,
     )
-    expect(done.returncode == 0, f"status {done.returncode} from:\n{script}\n{done.stdout}")
-    return done.stdout
+    expect(done.returncode == status, f"status {done.returncode}, expected {status}, from: {command}")
 
 
-def follow_readme(lab, title, config):
-    """Run the shell block in the README's section `title`, with the dict `config` as config.json.
-
-    As in a terminal, a failed command does not end the block, so the caller must check the result.
-    Returns the directory with the files, which is the same for each call.
-    """
-    checkout = os.path.join(lab.directory, "checkout")
-    if not os.path.exists(checkout):
-        os.mkdir(checkout)
-        os.symlink(os.path.join(TOP, "raftctl.py"), os.path.join(checkout, "raftctl.py"))
-    with open(os.path.join(checkout, "config.json"), "w", encoding="utf-8") as file:
-        json.dump(config, file)
-    commands = f"set +e\n{Section(title).block('sh')}true"
-    print(run_as_operator(lab, commands, checkout), end="", flush=True)
-    return checkout
+def deploy(lab, config, status=0):
+    """Follow "Install" in the README, with the dict `config` as config.json."""
+    section = Section("Install")
+    save(lab, section.code("site/"), json.dumps(config))
+    run_as_operator(lab, section.block("sh"), status)
 
 
 def install_from_readme(lab, config):
-    """Call `follow_readme` for "Install", and expect that raftctl runs on every host."""
-    checkout = follow_readme(lab, "Install", config)
+    """Call `deploy`, and expect that raftctl runs on every host."""
+    deploy(lab, config)
     in_parallel(lambda host: lab.run(host, "raftctl wait quorum", quiet=True), HOSTS)
     in_parallel(lab.expect_bytecode, HOSTS)
     in_parallel(lab.copy_program, HOSTS)  # used only by lab.state()
-    return checkout

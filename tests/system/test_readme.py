@@ -9,7 +9,6 @@ from support.cluster import PROGRAM, WAIT_TIMEOUT_S, free_ports, raftctl
 from support.readme import Section
 
 PORT = re.compile(r"\b\d{4,5}\b")
-SECOND_STEP = "Run a service on the leader only"
 
 
 def test_two_nodes_of_one_file_join_each_other(tmp_path):
@@ -38,34 +37,3 @@ def test_two_nodes_of_one_file_join_each_other(tmp_path):
         log = (tmp_path / node["logFile"]).read_text()
         assert " INFO " in log
         assert " ERROR " not in log
-
-
-def commands_run_by(title, failing=""):
-    """Return the subcommands of raftctl, and the calls of systemctl, that a section's shell block runs."""
-    stand_ins = """
-        python3() { :; }; scp() { :; }; mkdir() { :; }
-        ssh() { shift; eval "$*"; }
-        systemctl() { echo systemctl "$@"; }
-        raftctl() { echo "$1"; [ "$1" != "$FAILING" ]; }
-    """
-    script = f"FAILING={failing}\n" + stand_ins + Section(title).block("sh")
-    done = subprocess.run(
-        ["sh", "-c", script],
-        capture_output=True,
-        text=True,
-        timeout=WAIT_TIMEOUT_S,
-        check=True,
-    )
-    return done.stdout.splitlines()
-
-
-def test_install_touches_no_other_service():
-    assert set(commands_run_by("Install")) == {"check-config", "pack", "svcinstall", "wait", "status"}
-
-
-def test_install_changes_no_service_after_the_configuration_is_refused():
-    assert commands_run_by("Install", failing="check-config") == ["check-config", "wait", "status"]
-
-
-def test_no_further_host_is_changed_after_raftctl_refuses_to_manage_a_service():
-    assert commands_run_by(SECOND_STEP, failing="apply") == ["apply"]

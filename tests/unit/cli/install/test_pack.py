@@ -190,12 +190,10 @@ def test_repacking_drops_the_bytecode(packed, compiled):
 
 
 @pytest.mark.slow
-def test_readme_adds_bytecode_to_the_installed_file(packed, tmp_path):
+def test_installed_file_can_add_bytecode_to_itself(packed, tmp_path):
     """The program replaces the file that it runs from, so it must import nothing afterward."""
-    readme = (TOP / "README.md").read_text(encoding="utf-8")
-    (arguments,) = re.findall(r"raftctl (pack .*) /usr/local/bin/raftctl", readme)
     program = shutil.copy(packed, tmp_path / "raftctl")
-    done = run(sys.executable, "-I", "-S", program, *arguments.split(), program, cwd="/")
+    done = run(sys.executable, "-I", "-S", program, "pack", "--compile", "-o", program, cwd="/")
     assert done.returncode == 0, done.stderr
     done = run(sys.executable, "-c", "import raftctl; print(raftctl.__file__)", cwd="/", path=program)
     assert done.stdout.endswith(b".pyc\n")
