@@ -91,8 +91,9 @@ MISTAKES = (
     Mistake("alert", "a missing program", "/no/such/mail -s raftctl root", REFUSED),
     # Known exceptions. Only running these scripts would show the mistake, and that has side effects.
     Mistake("events", "a failing notification", {**HOOKS, "quorum lost": "fail"}, UNNOTICED),
-    Mistake("fence", "a failing script", "fail", UNNOTICED),
-    Mistake("alert", "a failing command", "fail", UNNOTICED),
+    # All that shows here is that the standby lacks the key.
+    Mistake("fence", "a failing script", "fail", UNNOTICED, "safeguards_differ"),
+    Mistake("alert", "a failing command", "fail", UNNOTICED, "safeguards_differ"),
 )
 # These need a network, on which the cluster also holds VIP.
 NETWORK_MISTAKES = (
@@ -224,6 +225,8 @@ def wait_for_outcome(cluster, leader, mistake):
         assert "addition_failed" in leader.problem_codes()
     elif mistake.outcome is REPORTED:
         wait_for_problem(leader, mistake.problem)
+    elif mistake.problem:
+        wait_for(lambda: leader.problem_codes() == [mistake.problem], leader.log_text)
     else:
         wait_until_healthy(cluster, leader)
 
