@@ -17,7 +17,7 @@ from raftctl.actions import KeysRequest, StatusRequest
 from raftctl.cli import manual, output
 from raftctl.cli.commands import COMMANDS, CONFIG, NODE, VISIBLE_COMMANDS, Argument
 from raftctl.cli.install import recipe
-from raftctl.failover.event_names import EVENTS
+from raftctl.failover.event_names import EVENTS, OTHER_SCRIPTS
 from raftctl.util.errors import RaftctlError
 from raftctl.util.exit_status import DONE
 from raftctl.util.node_states import STATES
@@ -155,7 +155,7 @@ def _states(*_: object) -> list[tuple[str, str]]:
 
 
 def _events(*_: object) -> list[tuple[str, str]]:
-    return [(event.replace(" ", "-"), "event") for event in (*EVENTS, "check", "monitor", "fence")]
+    return [(event.replace(" ", "-"), "event") for event in (*EVENTS, *OTHER_SCRIPTS)]
 
 
 def _members(node: client.Selection, _: str) -> list[tuple[str, str]]:

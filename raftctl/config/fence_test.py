@@ -12,10 +12,10 @@ _SCRIPT_LIMIT = 1 << 20
 
 
 def require_harmless(run: Sequence[str], test: Sequence[str], search_path: str | None) -> None:
-    """Raise `UsageError` if the command `test` is `run`, or runs its script or a copy of that. May block."""
+    """Raise `UsageError` if `test` begins with all of `run`, or runs its script or a copy. May block."""
     fencing = _scripts(run, search_path).values()
     shared = [path for path, content in _scripts(test, search_path).items() if content in fencing]
-    if shared or tuple(run) == tuple(test):
+    if shared or tuple(run) == tuple(test[: len(run)]):
         raise UsageError(
             f'"fence": "test" runs {shared[0] if shared else test[0]}, which is the same as in "run", so it '
             "could power a host off; write a separate script that only queries the device"

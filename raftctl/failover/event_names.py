@@ -23,7 +23,9 @@ HEALTHY = "healthy"
 CHECK = "check"
 MONITOR = "monitor"
 ALERT = "alert"
+FENCE = "fence"
 FENCE_TEST = "fence-test"
+OTHER_SCRIPTS = (CHECK, MONITOR, FENCE, FENCE_TEST, ALERT)
 
 # In display order.
 EVENTS = (

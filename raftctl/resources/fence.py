@@ -11,6 +11,7 @@ its successor.
 from __future__ import annotations
 
 from raftctl import ipc
+from raftctl.failover.event_names import FENCE
 from raftctl.failover.events import FenceTarget
 from raftctl.failover.health import backoff_ns
 from raftctl.failover.history_entry import HistoryEvent
@@ -21,7 +22,6 @@ from raftctl.resources.process import HookRunner, Outcome
 from raftctl.util.errors import not_none
 from raftctl.util.event_loop import Timer
 
-EVENT = "fence"
 # The polling interval while the lease state does not show the lease yet.
 _POLL_NS = 50_000_000
 
@@ -34,7 +34,7 @@ class Fence:
         self._loop = context.loop
         self._reports = context.reports
         self._lease = lease
-        self.runner = HookRunner(context, EVENT, self._finished)
+        self.runner = HookRunner(context, FENCE, self._finished)
         self._target = FenceTarget()
         self._running: FenceTarget | None = None  # the target of the running script
         self._is_interrupted = False  # the running script has been killed, so its failure says nothing
@@ -97,7 +97,7 @@ class Fence:
         facts = self._lease.reported._replace(
             member=target.member, reason=f"resources may still be running on {target.member}"
         )
-        self.runner.run(EVENT, facts, hook, 1, lambda group: self._proceed())
+        self.runner.run(FENCE, facts, hook, 1, lambda group: self._proceed())
         self._timer = self._loop.after(self._left_ns(), self._reconcile)
 
     def _proceed(self) -> None:
@@ -116,7 +116,7 @@ class Fence:
         )
         if target == self._target and (outcome.succeeded or not self._is_interrupted):
             self._last = ipc.FenceResult(
-                target.term, target.record, outcome.succeeded, outcome.as_result(EVENT)
+                target.term, target.record, outcome.succeeded, outcome.as_result(FENCE)
             )
             self._reports.send(ipc.FenceResult)
         self._attempts += 1

@@ -52,6 +52,7 @@ def test_a_failing_fence_test_is_a_problem_until_it_works(tmp_path):
         ("off.sh", "sh {}/off.sh status", True),
         ("timeout 9 {}/off.sh", "sh -c '{}/off.sh status'", True),
         ("true off", "true off", True),
+        ("true off", "true off status", True),
         ("off.sh", "status.sh", False),
         ("sh {}/off.sh", "sh {}/status.sh", False),
         ("true -f {}/password off", "true -f {}/password status", False),

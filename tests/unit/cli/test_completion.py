@@ -47,7 +47,7 @@ def offered(capfd, *words):
         (["wait", "state=c"], ["state=candidate"]),
         (["hook", ""], ["test", "rerun"]),
         (["hook", "test", "leader"], ["leader", "leader-change"]),
-        (["hook", "test", "f"], ["follower", "fence"]),
+        (["hook", "test", "f"], ["follower", "fence", "fence-test"]),
         (["completion", ""], ["bash", "zsh", "fish"]),
         (["help", "repl"], ["replication", "replicas", "replace"]),
         (["help", "top"], ["topics"]),
