@@ -260,6 +260,16 @@ class FencedReply(NamedTuple):
     member: str
 
 
+class ServerFence(NamedTuple):
+    address: str
+    has_fence: bool = False
+    has_test: bool = False
+
+
+class FenceTestReply(NamedTuple):
+    servers: tuple[ServerFence, ...]
+
+
 class DrainRequest(NamedTuple):
     member: Optional[str] = None  # None: the node that receives the request
     force: bool = False
@@ -376,6 +386,7 @@ PROMOTE = ApiAction("promote", PromoteRequest, LeaderReply, Trait.AUDITED, max_t
 RERUN = ApiAction("rerun", Empty, LeaderReply, Trait.AUDITED)
 RELOAD = ApiAction("reload", Empty, Empty, Trait.AUDITED, Trait.ALWAYS_SERVED)
 FENCED = ApiAction("fenced", FencedRequest, FencedReply, Trait.AUDITED)
+FENCE_TEST = ApiAction("fencetest", Empty, FenceTestReply, Trait.AUDITED)
 DRAIN = ApiAction("drain", DrainRequest, DrainReply, Trait.AUDITED, max_timeout_ms=MAX_SWITCHOVER_MS)
 UNDRAIN = ApiAction("undrain", UndrainRequest, UndrainReply, Trait.AUDITED)
 CLEAR = ApiAction("clear", ClearRequest, Empty, Trait.AUDITED)

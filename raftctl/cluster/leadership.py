@@ -23,12 +23,14 @@ from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.follower import wait_ns
 from raftctl.failover.model import Eligibility, Notice, Report, State
 from raftctl.failover.notices import decode_notice, encode_notice
+from raftctl.kv.locks import DRILL_KEY, DRILL_TTL_MS
 from raftctl.kv.takeover_record import Pause, Record, encode_done
 from raftctl.raft.core import Core
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import LEADER, Decision, EligibilityChanged, Move, Proposed, Rejected, Resigned, View
 from raftctl.raft.messages import TAKEOVER, Instance
-from raftctl.util.instants import Instant
+from raftctl.util.instants import LONG_AGO, Instant, later
+from raftctl.util.quantities import MILLISECOND
 from raftctl.util.refusals import Refusal, RefusalReason
 
 # How long a shutdown waits for the stop of its resources to be committed. Without a quorum that never
@@ -108,6 +110,7 @@ class LeaderRole:
         self._preempt_delay_ns = preempt_delay_ns
         self._fence_timeout_ns = fence_timeout_ns
         self._preempt_at: Instant | None = None
+        self._drill = 0, LONG_AGO  # the revision of a drill's lock, and when that expires
         self._rating: EligibilityChanged | None = None  # the last value passed to the core
         self._led_term = 0  # the last term in which this process was LEADER
         self._is_pinned = False  # a pause keeps the resources here, whatever the health
@@ -226,7 +229,8 @@ class LeaderRole:
             self._preempt_at = None
         elif self._preempt_at is None:
             self._preempt_at = now.plus(self._preempt_delay_ns)
-        may_preempt = self._preempt_at is not None and now.reached(self._preempt_at)
+        preempt_at = self._preempt_at and later(self._preempt_at, self._find_end_of_drill(now))
+        may_preempt = preempt_at is not None and now.reached(preempt_at)
         rating = rating._replace(preempt=may_preempt)
         # After a resume, delay any switchover until the operator has the response.
         self._is_pinned = self._takeover.is_own(self._record) and (
@@ -237,7 +241,14 @@ class LeaderRole:
         if rating != self._rating:
             self._rating = rating
             self._core.step(now, rating)
-        return None if may_preempt else self._preempt_at
+        return None if may_preempt else preempt_at
+
+    def _find_end_of_drill(self, now: Instant) -> Instant:
+        """Return until when a drill suspends preemption, which would not wait for a standby's monitors."""
+        _, revision = self._applier.store.get(DRILL_KEY) or (b"", 0)
+        if revision != self._drill[0]:
+            self._drill = revision, now.plus(DRILL_TTL_MS * MILLISECOND) if revision else LONG_AGO
+        return self._drill[1]
 
     def _rate(self) -> EligibilityChanged:
         """Combine the controller's verdict with what it does not know: the drain, and who led last."""

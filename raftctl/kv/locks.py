@@ -12,6 +12,10 @@ from raftctl.kv.rules import OWN_PREFIX
 from raftctl.util.quantities import MILLISECOND
 
 LOCK_PREFIX = OWN_PREFIX + "lock/"
+# The lock of `raftctl drill`. A user's lock cannot have such a name.
+DRILL_LOCK = "_drill"
+DRILL_KEY = (LOCK_PREFIX + DRILL_LOCK).encode()
+DRILL_TTL_MS = 30_000
 
 
 class LockRecord(NamedTuple):

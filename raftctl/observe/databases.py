@@ -18,7 +18,6 @@ from raftctl.failover.replication import (
 )
 from raftctl.observe.problems import Problem, ProblemCode, join_names
 from raftctl.observe.report import DatabaseRow, MemberRow, ReplicationSummary
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.util.quantities import render_age
 
 # A shorter `follow` only points a replica at its primary, and is repeated while their link is broken.
@@ -155,7 +154,7 @@ def _find_step(name: str, database: DatabaseRow, summary: ReplicationSummary) ->
 
 def explain_no_primary(members: Sequence[MemberRow], summary: ReplicationSummary) -> Problem:
     """Explain why no database is promoted. The hint begins with the step that loses nothing."""
-    servers = [row for row in members if row.is_voter and row.ineligible is not IneligibleReason.WITNESS]
+    servers = [row for row in members if row.is_server]
     up = [row.name for row in servers if row.database and row.database.role is not DatabaseRole.DOWN]
     missing = [row.name for row in servers if row.name not in up]
     last = [row.name for row in servers if row.address == summary.primary and row.name in missing]

@@ -335,6 +335,16 @@ METRICS = (
         ],
     ),
     Metric(
+        "resources_last_run_timestamp_seconds",
+        "gauge",
+        "Unix time at which the server last ran the resources; 0 if it is not known to have run them.",
+        lambda src: [
+            Sample(row.report.last_run_at, (("server", row.address),))
+            for row in src.status.members
+            if row.report and row.can_run
+        ],
+    ),
+    Metric(
         "resource_failures",
         "gauge",
         "Number of resource failures that have not expired or been cleared.",

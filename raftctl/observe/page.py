@@ -182,7 +182,9 @@ def _add_members(parent: Element, overview: Overview) -> None:
     for row in rows:
         icon, label = _describe_member(row, has_leader=has_leader)
         database = f" · database: {databases.describe(row.database)}" if row.database else ""
-        _add_member(items, overview, row.address, row.name, icon, label + database)
+        last_run = summary.describe_last_run(overview.status, row, overview.at_s)
+        label += database + (last_run and f" · {last_run}")
+        _add_member(items, overview, row.address, row.name, icon, label)
     members = [row.address for row in rows]
     for address in sorted({tenure.leader for tenure in overview.last_day if tenure.leader not in members}):
         _add_member(items, overview, address, overview.status.name(address), "idle", "former member")

@@ -157,6 +157,17 @@ def database_notes(members: Sequence[MemberRow]) -> list[tuple[str, str]]:
     return [(f"database on {row.name}", databases.describe(row.database)) for row in members if row.database]
 
 
+def describe_last_run(status: StatusReply, row: MemberRow, unix_time: float) -> str:
+    """Say when a standby last ran the resources; return "" for other members, or if it does not tell."""
+    report = row.report
+    is_active = row.address == status.pause.runs_at if status.pause else row.is_leader
+    if is_active or not (report and row.can_run) or report.last_run_at is None:
+        return ""
+    if not report.last_run_at:
+        return "is not known to have run the resources"
+    return f"last ran the resources {render_age(max(int(unix_time) - report.last_run_at, 1) * 1000)} ago"
+
+
 def running_resources(status: StatusReply) -> list[str]:
     """Return lines that say what is running, unmanaged or stopping on which host, apart from VIPs."""
     lines = []

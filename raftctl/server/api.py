@@ -57,6 +57,7 @@ from raftctl.observe.report import StateReply, StatusReply
 from raftctl.server.admin import AdminHandlers, ClusterJoiner, DrainHandlers, PauseHandlers
 from raftctl.server.config_requests import ConfigHandlers
 from raftctl.server.doctor import examine_cluster
+from raftctl.server.fence_test import FenceTestHandlers
 from raftctl.server.inbox import Inbox, PendingRequests
 from raftctl.server.node_handle import NodeHandle
 from raftctl.server.peer_calls import REPORT_TIMEOUT_S, STATUS, fetch_reports
@@ -147,6 +148,7 @@ class CommandHandlers:
         pausing = PauseHandlers(handle, self._pending)
         draining = DrainHandlers(handle, replies, self._pending, inbox, admin.switch_over)
         configuring = ConfigHandlers(handle, notify)
+        self.fence_tests = FenceTestHandlers(handle, self._pending, notify)
         self._routes = {
             route.action.name: route
             for route in (
@@ -172,6 +174,7 @@ class CommandHandlers:
                 _route(actions.CHANGES, configuring.changes),
                 _route(actions.RELOAD, configuring.reload),
                 _route(actions.FENCED, admin.fenced),
+                _route(actions.FENCE_TEST, self.fence_tests.test_all),
                 _route(actions.DRAIN, draining.drain),
                 _route(actions.UNDRAIN, draining.undrain),
                 _route(actions.CLEAR, draining.clear),

@@ -19,7 +19,7 @@ from raftctl.util.error_codes import ErrorCode
 
 _POLL_S = 0.01
 _HINT = "check for a hung file system"
-_Report = TypeVar("_Report", ipc.ConfigStatus, ipc.ReloadResult)
+_Report = TypeVar("_Report", ipc.ConfigStatus, ipc.ReloadResult, ipc.FenceTests)
 
 
 class ConfigHandlers:
@@ -31,7 +31,7 @@ class ConfigHandlers:
 
     def changes(self, request: ChangesRequest, timeout_s: float, caller: Caller) -> PendingChanges:
         message = ipc.InspectConfig(request.with_hazards)
-        report = self._ask(message, lambda: self._handle.supervisor.config, timeout_s)
+        report = ask_supervisor(self._notify, message, lambda: self._handle.supervisor.config, timeout_s)
         if report is None:
             raise CommandError(ErrorCode.TIMEOUT, "the supervisor has not read the configuration", _HINT)
         if report.error:
@@ -39,7 +39,9 @@ class ConfigHandlers:
         return report.changes
 
     def reload(self, request: Empty, timeout_s: float, caller: Caller) -> Empty:
-        report = self._ask(ipc.ReloadConfig(), lambda: self._handle.supervisor.reload, timeout_s)
+        report = ask_supervisor(
+            self._notify, ipc.ReloadConfig(), lambda: self._handle.supervisor.reload, timeout_s
+        )
         if report is None:
             raise CommandError(
                 ErrorCode.UNKNOWN_OUTCOME, "the reload has not finished", "see the daemon's log"
@@ -50,16 +52,22 @@ class ConfigHandlers:
             )
         return Empty()
 
-    def _ask(self, message: ipc.FromNode, latest: Callable[[], _Report], timeout_s: float) -> _Report | None:
-        """Send `message`, and return the report that answers it; None after `timeout_s`."""
-        asked_ns = time.monotonic_ns()
-        end_s = time.monotonic() + timeout_s
-        self._notify(message)
-        while (report := latest()).started_ns < asked_ns:
-            if time.monotonic() >= end_s:
-                return None
-            time.sleep(_POLL_S)
-        return report
+
+def ask_supervisor(
+    notify: Callable[[ipc.FromNode], None],
+    message: ipc.FromNode,
+    latest: Callable[[], _Report],
+    timeout_s: float,
+) -> _Report | None:
+    """Send `message`, and return the report that answers it; None after `timeout_s`."""
+    asked_ns = time.monotonic_ns()
+    end_s = time.monotonic() + timeout_s
+    notify(message)
+    while (report := latest()).started_ns < asked_ns:
+        if time.monotonic() >= end_s:
+            return None
+        time.sleep(_POLL_S)
+    return report
 
 
 def _redact(error: str, caller: Caller) -> str:

@@ -57,9 +57,10 @@ from raftctl.server.admin import AcceptedJoin, ClusterJoiner
 from raftctl.server.alert_observer import AlertObserver
 from raftctl.server.api import CommandHandlers
 from raftctl.server.doctor import DOCTOR, DoctorReporter
-from raftctl.server.fence_test import request_fence_test
+from raftctl.server.fence_test import FENCE_TOPIC, find_targets
 from raftctl.server.file_listing import FileLister
 from raftctl.server.inbox import DiskSpaceChanged, Inbox, NodeCall, PeerDialed, Wake
+from raftctl.server.last_run import LastRunRecorder
 from raftctl.server.listeners import ClientListeners
 from raftctl.server.loop import NodePorts, TickLoop
 from raftctl.server.node_handle import NodeHandle
@@ -382,6 +383,7 @@ class RunningNode:
         )
         self._alert_observer = AlertObserver(self._handlers.cluster_status, self._notify)
         self._lock_releaser = RestartLockReleaser(self._handle, self._handlers, self._identity.incarnation)
+        self._last_run = LastRunRecorder(self._handle)
         self._listeners = ClientListeners(
             config,
             self._handlers,
@@ -393,6 +395,7 @@ class RunningNode:
 
     def _make_ports(self) -> Ports:
         topics = {STATUS: lambda timeout_s: self._replies.report(), DOCTOR: self._report.make}
+        topics[FENCE_TOPIC] = self._handlers.fence_tests.test_own
         files = FileLister(lambda: self._handle.config)
         remote = RemoteActions(self._inbox, self._handlers.handle, {**topics, **files.topics})
         quorum = Quorum(
@@ -713,6 +716,7 @@ class RunningNode:
         if isinstance(message, ipc.Ping):
             self._reply_to_ping()
             self._lock_releaser.poll()
+            self._last_run.poll()
         elif isinstance(message, Report):
             self._on_report(message)
         elif isinstance(message, DatabaseReport):
@@ -727,7 +731,7 @@ class RunningNode:
             first, second = message
             self._inbox.post(NodeCall(lambda node, now: node.reach.set_vips(first, second)))
         elif isinstance(message, ipc.FenceTestDue):
-            request_fence_test(self._inbox, self._notify)
+            self._inbox.post(NodeCall(lambda node, now: self._notify(find_targets(node))))
         elif isinstance(message, ipc.AlertPoll):
             self._alert_observer.poll()
         elif isinstance(message, ipc.NodeExited):

@@ -71,6 +71,7 @@ class NodeHandle:
         # Configuration key → why the node cannot listen on that address yet.
         self.not_listening: dict[str, str] = {}
         self.kept_lock = (0, "")  # as in `HostFacts`; `RestartLockReleaser` replaces it
+        self.last_run_at = 0  # as in `MemberReport`; `LastRunRecorder` replaces it
         self._state = node_states.UNINITIALIZED
         self.since = time.time()  # `state_since` as Unix time
         self.state_since = self.leaderless_since = self.lock_since = clock.now()

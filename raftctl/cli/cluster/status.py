@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from raftctl import actions, client
 from raftctl.actions import StatusRequest
@@ -17,7 +17,13 @@ from raftctl.cli.cluster import history
 from raftctl.failover.history_entry import LEADERSHIP_EVENTS
 from raftctl.net.protocol import CommandError
 from raftctl.observe import summary
-from raftctl.observe.problems import Problem, ProblemCode, emergency_problem, emergency_unit_problem
+from raftctl.observe.problems import (
+    Problem,
+    ProblemCode,
+    ProblemReport,
+    emergency_problem,
+    emergency_unit_problem,
+)
 from raftctl.observe.report import CheckSummary, HookRow, LeadRow, MemberRow, StatusReply
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.util import clock, codec
@@ -145,10 +151,7 @@ def _watch_screen(options: argparse.Namespace) -> list[str]:
 def describe(status: StatusReply, *, verbose: bool = False) -> list[str]:
     """Return the lines of the report. `verbose` adds Raft's internals."""
     lines = list(filter(None, (summary.outage(status), summary.paused(status), summary.headline(status))))
-    notes = [*_notes(status)]
-    for problem in status.problems:
-        log = (("    log", line) for line in problem.log)
-        notes += [("problem", problem.problem), *log, ("    try", problem.hint or "")]
+    notes = [*_notes(status), *problem_notes(status.problems)]
     if verbose:
         notes += _details(status)
     below = [f"{label}: {text}" for label, text in notes if text]
@@ -156,6 +159,14 @@ def describe(status: StatusReply, *, verbose: bool = False) -> list[str]:
         lines += ["", *_table(status, verbose=verbose), *([""] if below else [])]
     # Backslashes are part of systemd's unit names, which must survive copy and paste.
     return [output.escape(line, keep="\\") for line in lines + below]
+
+
+def problem_notes(problems: Sequence[ProblemReport]) -> Iterator[_Note]:
+    for problem in problems:
+        yield "problem", problem.problem
+        yield from (("    log", line) for line in problem.log)
+        if problem.hint:
+            yield "    try", problem.hint
 
 
 def _notes(status: StatusReply) -> Iterator[_Note]:
@@ -180,6 +191,9 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
     yield "not promoted", summary.why_not_promoted(status) or ""
     yield from (("resources", text) for text in summary.running_resources(status))
     yield from summary.stopped_resources(status)
+    for row in status.members:
+        if last_run := summary.describe_last_run(status, row, time.time()):
+            yield "standby", f"{row.name} {last_run}"
     if status.watchdog_armed is not None:
         yield "watchdog", f"{'armed' if status.watchdog_armed else 'not armed'} on this host"
     if status.voters == 2:

@@ -39,7 +39,7 @@ def run(options: argparse.Namespace) -> int:
     with client.connect(options.config, node=options.node) as cluster:
         if options.list:
             return _list(cluster, as_json=options.json)
-        lock = _Lock(cluster, options.name, round(options.ttl * 1000))
+        lock = Lock(cluster, options.name, round(options.ttl * 1000))
         try:
             if not lock.acquire(0 if options.nonblock else options.wait):
                 status: int = options.conflict_exit_code
@@ -50,7 +50,7 @@ def run(options: argparse.Namespace) -> int:
             lock.release()
 
 
-class _Lock:
+class Lock:
     """This process's side of one lock. `renewed` is when the last successful write was sent."""
 
     def __init__(self, cluster: Client, name: str, ttl_ms: int) -> None:
@@ -143,7 +143,7 @@ class _Lock:
                 time.sleep(_RETRY_S)
 
 
-def _run_command(lock: _Lock, argv: list[str]) -> int:
+def _run_command(lock: Lock, argv: list[str]) -> int:
     """Run the command under the enforcer, renewing the lock until its session is empty."""
     environment = {**os.environ, "RAFTCTL_LOCK": lock.name, "RAFTCTL_LOCK_TOKEN": str(lock.revision)}
     try:
@@ -165,7 +165,7 @@ def _run_command(lock: _Lock, argv: list[str]) -> int:
     return status
 
 
-def _hold(lock: _Lock, enforcer: Enforcer) -> None:
+def _hold(lock: Lock, enforcer: Enforcer) -> None:
     """Renew the lock until the session is empty or the lock is lost."""
     while lock.is_valid(lock.record.terminate_ns):
         enforcer.renew(lock.renewed)

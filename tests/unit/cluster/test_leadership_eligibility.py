@@ -6,9 +6,11 @@ import pytest
 from support.reports import CRASH, FAILED_CHECK, RUNNING, STOP_FAILED, STOPPED, report
 from support.three_nodes import ThreeNodes
 
-from raftctl.cluster.requests import RequestKind
+from raftctl.cluster.requests import NodeRequest, RequestKind
 from raftctl.failover.model import Eligibility, Notice
 from raftctl.failover.notices import encode_notice
+from raftctl.kv.command_format import encode_delete, encode_put
+from raftctl.kv.locks import DRILL_KEY, DRILL_TTL_MS
 from raftctl.util.quantities import MILLISECOND
 
 UNHEALTHY = {"eligibility": Eligibility.UNHEALTHY, "outlook": Eligibility.UNHEALTHY, "cause": FAILED_CHECK}
@@ -123,6 +125,24 @@ def test_p5_a_preferred_host_preempts_only_after_it_has_been_healthy_for_the_del
     assert not preempts_after(4250)
     three.report(standby, STOPPED)
     assert [preempts_after(2990), preempts_after(30)] == [False, True]
+
+
+@pytest.mark.slow
+def test_a_drill_suspends_preemption_until_its_lock_is_released_or_expires():
+    three = ThreeNodes(preempt_delay_ns=0)
+    lock = encode_put(DRILL_KEY, b"", None)
+
+    def preempts_after(ms, command=None):
+        if command:
+            request = NodeRequest(three.world.count(), RequestKind.PROPOSE, command)
+            three.leader.replica.submit(three.world.instant, request)
+            three.leader.tick()
+        three.world.run(ms)
+        return three.leader.replica.core._state.ranking.of(three.others[0].instance).preempt
+
+    assert [preempts_after(500), preempts_after(20_000, lock)] == [True, False]
+    assert [preempts_after(DRILL_TTL_MS - 500, lock), preempts_after(1000)] == [False, True]
+    assert [preempts_after(500, lock), preempts_after(500, encode_delete(DRILL_KEY, None))] == [False, True]
 
 
 # --- a failed stop
