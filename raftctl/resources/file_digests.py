@@ -46,6 +46,8 @@ class Tree:
         self._entries = self._bytes = 0
         patterns = [fnmatch.translate(entry[1:]) for entry in same if entry.startswith("!")]
         self._excluded = re.compile("|".join(patterns) or "(?!)")
+        if self._excluded.match(path):
+            return
         # A standby lacks these files, and an open one would keep the leader from unmounting its disk.
         if _is_below(path, mounts) or _is_below(real := os.path.realpath(path), mounts):
             return

@@ -113,6 +113,18 @@ def test_doctor_finds_one_file_among_thousands_and_compares_the_units(cluster):
     assert names == [("file_differs", "/site/etc/zz"), ("unit_file_differs", "web.service.d/local.conf")]
 
 
+def test_unit_file_that_the_service_cannot_reach_is_only_a_warning(cluster):
+    for host in cluster.hosts:
+        link = Path(host.directory, "web.service")
+        link.symlink_to(Path(host.directory, "hidden/web.service"))  # as with ProtectHome=
+        host.systemd.write("more-web.service", f"FragmentPath={link}")
+    assert [code for code, _ in doctor(cluster.hosts[0])] == ["files_unreadable"] * 2
+    for host in cluster.hosts:
+        host.settings["same"] = ["!*/web.service"]
+        reload(host)
+    assert [code for code, _ in doctor(cluster.hosts[0])] == ["files_ok"]
+
+
 def test_alert_on_one_server_is_reported_until_the_other_has_one_too(cluster):
     for host, command, codes in zip(cluster.hosts, ("true", "cat"), (["safeguards_differ"], [])):
         host.settings["alert"] = command
