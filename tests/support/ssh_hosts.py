@@ -87,9 +87,12 @@ class SshHosts:
         paths = {name: sorted(self.etc(name).glob("[!.]*")) for name in self.names}
         return {name: {path.name: path.read_bytes() for path in found} for name, found in paths.items()}
 
+    def run(self, name: str, command: str) -> bytes:
+        argv = [self.top / "ssh", "--", name, f"PATH=/usr/bin:/bin {command}"]
+        return subprocess.check_output(argv, timeout=_LIMIT_S).partition(b"no newline")[2]
+
     def status(self) -> dict:
-        argv = [self.top / "ssh", "--", self.names[0], "/usr/local/bin/raftctl status --json"]
-        return json.loads(subprocess.check_output(argv, timeout=_LIMIT_S).partition(b"no newline")[2])
+        return json.loads(self.run(self.names[0], "/usr/local/bin/raftctl status --json"))
 
     def start(self, *options: str, stdin: int = subprocess.DEVNULL) -> subprocess.Popen[str]:
         return subprocess.Popen(

@@ -1,6 +1,7 @@
 """`deploy` against real daemons, behind stand-ins for ssh, sudo and systemctl."""
 
 import contextlib
+import json
 import os
 import pty
 import shutil
@@ -159,6 +160,15 @@ def test_a_repeated_command_finishes_a_restart_and_then_removes_a_file(hosts):
     assert hosts.read_all() == before
 
 
+def test_a_cluster_without_a_quorum_is_repaired(hosts):
+    hosts.deploy()
+    hosts.close()
+    for name in hosts.names:
+        write(hosts.etc(name) / "config.json", json.dumps({**hosts.config, "listen": "127.0.0.1"}))
+        hosts.run(name, "/usr/local/sbin/systemctl start raftctl")
+    assert "3 of 3 voters" in hosts.deploy("--overwrite")
+
+
 def test_a_second_operator_is_refused(hosts):
     hosts.deploy()
     write(hosts.site / "check.sh", f"#!/bin/sh\nuntil [ -e {hosts.top}/go ]; do sleep 0.1; done\n", 0o755)
@@ -180,6 +190,7 @@ def test_an_interrupted_rotation_is_resumed_without_an_election(hosts):
         read_until(process, "present the new key")
         read_until(process, "reloaded raftctl")
         process.send_signal(signal.SIGINT)
+        read_until(process, "repeat the command")
     assert "no problems" in hosts.deploy()
     new = (hosts.site / "secret").read_bytes()
     assert {files["secret"] for files in hosts.read_all().values()} == {new}

@@ -57,7 +57,11 @@ def run(options: argparse.Namespace) -> int:
     with contextlib.ExitStack() as cleanup:
         for session in sessions.values():
             cleanup.callback(session.close)
-        _Deployment(options, site, sessions, skipped).run()
+        try:
+            _Deployment(options, site, sessions, skipped).run()
+        except KeyboardInterrupt:
+            output.report(f"interrupted; a step that has begun goes on; {_REPEAT}")
+            raise
     return DONE
 
 

@@ -206,7 +206,7 @@ class StepRunner:
         if with_files:
             self._write_files(self._staged.files)
         if (change.restarts or change.upgrades) and self._is_cut_off():
-            self._say("this host has no quorum to lose, so it restarts at once")
+            self._say("there is no leader to wait for, so this host restarts at once")
             run_systemctl(SYSTEMD, ["stop", f"{self._staged.loaded.service_name}.service"])
         is_running = ask_status() is not None
         if is_running and not self._staged.deployment:
@@ -235,8 +235,7 @@ class StepRunner:
         """Return True if no leader could grant the restart lock, and a restart would lose nothing."""
 
         def has_stake(status: StatusReply) -> bool:
-            has_quorum = status.state.leader or status.voters_reachable >= status.voters_needed
-            return bool(has_quorum or not status.members or status.resources.frozen)
+            return bool(status.state.leader or not status.members or status.resources.frozen)
 
         return ask_status() is not None and not _wait_until(has_stake, _ELECTION_S)
 

@@ -23,6 +23,8 @@ AllFacts = Mapping[str, HostSurvey]
 AllChanges = Mapping[str, HostChange]
 Keys = tuple[Secret, ...]
 
+_WRONG_HOST = 'check the names in "clusterNodes"; to reuse a host, see: raftctl help uninstall'
+
 
 class DeployStep(NamedTuple):
     """All `hosts` take this step at once. With `moves`, it is a switchover, to `target` if that is set."""
@@ -40,14 +42,14 @@ def check_membership(facts: AllFacts, listed: Sequence[str]) -> None:
     for host, each in joined.items():
         others = [abbreviate(member) for member in each.members if parse(member).host not in names]
         if 2 * len(others) > len(each.members):
-            raise UsageError(f"{host} belongs to another cluster, with {', '.join(others)}")
+            raise UsageError(f"{host} belongs to another cluster, with {', '.join(others)}; {_WRONG_HOST}")
     clusters = Counter(each.cluster_id for each in joined.values()).most_common()
     if len(clusters) > 1:
         usual, odd = (
             ", ".join(host for host, each in joined.items() if each.cluster_id == cluster_id)
             for cluster_id, _ in clusters[:2]
         )
-        raise UsageError(f"{odd} belongs to another cluster than {usual}; see: raftctl help split")
+        raise UsageError(f"{odd} belongs to another cluster than {usual}; {_WRONG_HOST}")
     # A standby's list may be stale.
     running = sorted((not each.is_active, host) for host, each in joined.items() if each.is_running)
     for _, host in running[:1]:
