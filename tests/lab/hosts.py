@@ -36,6 +36,7 @@ ETC = "/etc/raftctl/"
 MAILBOX = "/root/mail.log"
 HOSTS = ("h1", "h2", "h3")
 PORT = 8089
+SECOND_NETWORK = "10.78.0.0/24"  # of `lab plug`
 SOCKET = f"/run/raftctl/{PORT}.sock"
 # When using the lab by hand, take this lock too: `flock /tmp/lab.lock COMMAND`.
 LOCK = f"/tmp/{os.environ.get('LAB_NAME', 'lab')}.lock"

@@ -8,7 +8,7 @@ import contextlib
 import math
 
 import power_switch
-from hosts import HOSTS, expect
+from hosts import HOSTS, SECOND_NETWORK, expect
 from replicated import MAX_LAG_S, VIP, holders, installs, is_on
 
 H1, H2, WITNESS = HOSTS
@@ -497,6 +497,21 @@ def fence(site):
         site.served_by(H2)
         expect(was_early == [False], f"the fence did not precede the promotion: {was_early}")
         recover(site, may_lose=True, has_crashed=True)
+
+
+@step
+@installs
+def second_network(site):
+    """A primary that has only the second network left fails over, although its replica cannot catch up."""
+    site.prepare()
+    site.lab.switch("plug", *HOSTS)
+    site.follow_recipe()
+    site.start(secondNetwork=SECOND_NETWORK)
+    recover(site, may_copy=True)
+    primary, replica = roles(site)
+    site.isolate(primary)
+    site.served_by(replica)
+    expect(recover(site, may_lose=True), "the isolated primary took no writes")
 
 
 @step
