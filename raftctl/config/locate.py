@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     Written = dict[str, Any]  # the JSON object of a configuration file
 
 DEFAULT_CONFIG = "/etc/raftctl/config.json"
+DEPLOY_RECORD = "/etc/raftctl/.deployed"
 SYSTEM_DATA = "/var/lib/raftctl"
 SYSTEM_RUNTIME = "/run/raftctl"
 SYSTEM_UNITS = "/etc/systemd/system"

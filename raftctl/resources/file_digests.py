@@ -61,7 +61,7 @@ class Tree:
             self.error = reason(error)
 
     def _visit(self, path: str, name: str, directory: int | None, depth: int) -> None:
-        if self._excluded.match(path) or path in self._mounts:
+        if self._excluded.match(path) or path in self._mounts or path == locate.DEPLOY_RECORD:
             return
         found = os.stat(name, dir_fd=directory, follow_symlinks=False)
         if stat.S_ISLNK(found.st_mode):

@@ -21,7 +21,7 @@ from raftctl.cli.deploy.messages import HostSurvey, SiteFile
 from raftctl.cli.install import rolling_restart
 from raftctl.cli.install.svcinstall import PACKAGED_PROGRAM
 from raftctl.config import installed_unit
-from raftctl.config.locate import DEFAULT_CONFIG, SYSTEM_DATA
+from raftctl.config.locate import DEFAULT_CONFIG, DEPLOY_RECORD, SYSTEM_DATA
 from raftctl.config.schema import Config
 from raftctl.observe.report import StatusReply
 from raftctl.storage.datadir import read_identity
@@ -34,7 +34,6 @@ from raftctl.util.fs import make_parents, write_atomic
 
 REQUEST_TIMEOUT_S = 15.0
 POLL_S = 0.1
-_RECORD = os.path.join(ETC, ".deployed")
 
 
 class DeployRecord(NamedTuple):
@@ -57,16 +56,16 @@ class DeployRecord(NamedTuple):
 
 
 def read_record() -> DeployRecord:
-    file = read_file(_RECORD)
+    file = read_file(DEPLOY_RECORD)
     try:
         return codec.decode(DeployRecord, json.loads(file.content)) if file else DeployRecord()
     except ValueError:
-        raise UsageError(f"{_RECORD} is damaged; remove it, and deploy adopts the host again") from None
+        raise UsageError(f"{DEPLOY_RECORD} is damaged; remove it, and deploy adopts the host again") from None
 
 
 def write_record(record: DeployRecord) -> None:
-    make_parents(_RECORD)
-    write_atomic(_RECORD, json.dumps(codec.encode(record)).encode())
+    make_parents(DEPLOY_RECORD)
+    write_atomic(DEPLOY_RECORD, json.dumps(codec.encode(record)).encode())
 
 
 def read_file(name: str) -> SiteFile | None:

@@ -75,6 +75,11 @@ def test_exclusion_matches_whole_paths_and_takes_a_directory_with_its_contents(e
     assert names(etc, [f"!{etc}/main"]) == names(etc)
 
 
+def test_the_record_of_a_deployment_is_left_out(etc, monkeypatch):
+    monkeypatch.setattr(locate, "DEPLOY_RECORD", str(etc / "main.conf"))
+    assert names(etc) == ["link", "sites/one"]
+
+
 def test_nothing_is_read_below_a_managed_mount(etc, tmp_path):
     (tmp_path / "alias").symlink_to(etc)
     for path in etc, tmp_path / "alias":

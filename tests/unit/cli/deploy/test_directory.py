@@ -72,6 +72,7 @@ def test_the_digest_follows_every_file_but_the_secret(read):
     ("keys", "name", "is_needed"),
     [
         ({}, "secret", True),
+        ({"same": ["/etc/nginx"]}, "secret", True),
         ({"insecure": True}, "secret", False),
         ({"secret file": "/etc/raftctl/key.pem"}, "key.pem", True),
         ({"secretFile": "/etc/ssl/raftctl.pem"}, "", False),
