@@ -72,4 +72,25 @@ def last_host_repaired(site):
     _expect_kept(site, last, run_id)
 
 
-STEPS = (last_host, last_host_repaired)
+def last_host_socket(site):
+    """A service crashes while a client waits at its socket, which starts it again after each stop."""
+    app = "sh -c 'trap \"sleep 2; exit\" TERM; sleep infinity & wait'"
+    service = f"[Service]\nExecStart={app}\nKillMode=mixed\nRestart=on-failure\n"
+    site.write_units({"app.socket": "[Socket]\nListenStream=81\n", "app.service": service})
+    site.install(services=[REDIS, "app.socket", "app.service"])
+    last = site.leader
+    site.run(last, f"raftctl drain {site.standby} && nc -z localhost 81")
+    run_id = site.run(last, _RUN_ID)
+
+    def has_recovered(count):
+        resources = site.status(last)["resources"]
+        is_running = resources["state"] == "running" and not resources["waitingFor"]
+        return is_running and sum(each["count"] for each in resources["failures"]) >= count
+
+    for count in (1, 2, 3):
+        site.run(last, "systemctl kill --signal=KILL app.service")
+        wait_for(f"it runs after crash {count}", lambda count=count: has_recovered(count), LIMIT_S)
+    _expect_kept(site, last, run_id)
+
+
+STEPS = (last_host, last_host_repaired, last_host_socket)

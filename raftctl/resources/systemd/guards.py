@@ -1,10 +1,10 @@
 """The flag file without which systemd does not start a managed unit (P6.7).
 
 Each managed unit has a drop-in that requires the flag; see `raftctl.resources.systemd.dropins`. All units of
-a service share one flag, which stays until all of them are to stop. The flag is on tmpfs, so these functions
-do not block and a reboot removes it. Its directory is a `RuntimeDirectory=` of raftctl's own unit, which
-makes it writable in a sandbox and preserves it across restarts. A daemon without that directory has no
-drop-ins.
+a service share one flag, which stays until all of them are to stop, except as in P5.7. The flag is on tmpfs,
+so these functions do not block and a reboot removes it. Its directory is a `RuntimeDirectory=` of raftctl's
+own unit, which makes it writable in a sandbox and preserves it across restarts. A daemon without that
+directory has no drop-ins.
 """
 
 from __future__ import annotations
