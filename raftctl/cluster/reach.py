@@ -5,6 +5,8 @@ With one network, such a leader loses its quorum. With two it keeps the quorum, 
 Silence on a link does not say which end has failed, so the evidence is a third member. A server that hears no
 majority on a VIP's network asks the servers that it hears only on the other network how many members they
 hear there. One that hears more is a *rival*. If a switch has died, or the third member has, there is none.
+Nor is a server a rival while it hears the asker there: that takes packets in both directions, so the network
+works, and only a firewall keeps the others from dialing the asker.
 
 Hosts do not notice a change at the same moment, so a rival must last. After a loss they differ by one ping.
 After a recovery or a start they can differ by seconds, because each has its own timers for ARP and dialing.
@@ -36,7 +38,8 @@ DISTRUST_NS = 60 * SECOND
 class ReachFrame(NamedTuple):
     """The body of a REACH frame: a question about `network` or, with `heard`, its answer.
 
-    `asked_ns` is the asker's clock, which the answer repeats. `heard` counts the sender too.
+    `asked_ns` is the asker's clock, which the answer repeats. `heard` counts the sender too, and is 0 if the
+    sender hears the asker.
     """
 
     network: Network
@@ -103,7 +106,10 @@ class Reach:
         if not self._core.configuration.find(instance):
             return
         if frame.heard is None:
-            self._send(instance, frame._replace(heard=1 + len(self._find_heard(now, frame.network))))
+            # Only the last two pings count, so that this does not delay the verdict after a real loss.
+            hears_asker = instance in self._find_heard(now.plus(self._silence_ns // 2), frame.network)
+            count = 0 if hears_asker else 1 + len(self._find_heard(now, frame.network))
+            self._send(instance, frame._replace(heard=count))
         else:
             self._answers[instance, frame.network] = frame
 

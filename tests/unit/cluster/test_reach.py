@@ -19,12 +19,14 @@ from raftctl.util.quantities import MILLISECOND
 class Cluster:
     """Members named by one letter, of which "w" is a witness. The VIP is on the first network.
 
-    `sides` are the groups that hear each other there. Everyone hears everyone on the second.
+    `sides` are the groups that hear each other there, except for the `firewalled`, which only send. Everyone
+    hears everyone on the second.
     """
 
     def __init__(self, names):
         self.now = Instant(10**12, 10**12)
         self.sides = [names]
+        self.firewalled = ""
         self.latency_ms = 0
         self._heard = {}
         self._frames = []
@@ -53,7 +55,9 @@ class Cluster:
         for _ in range(span_ms // 20):
             self.now = self.now.plus(20 * MILLISECOND)
             for network, sides in ((Network.FIRST, self.sides), (Network.SECOND, [self.nodes])):
-                self._heard.update({(a, b, network): self.now for side in sides for a in side for b in side})
+                deaf = self.firewalled if network is Network.FIRST else ""
+                pairs = [(a, b) for side in sides for a in side for b in side if a not in deaf]
+                self._heard.update({(*pair, network): self.now for pair in pairs})
             frames, self._frames = self._frames, []
             for frame in frames:
                 due, sender, to, body = frame
@@ -106,6 +110,17 @@ def test_p5_a_host_gets_more_time_to_reconnect_if_the_network_returns():
     cluster.sides = ["bw"]
     assert not cluster.run(4000)
     assert cluster.run(1000) == "a"
+
+
+@pytest.mark.parametrize(("side", "firewalled"), [("abw", "a"), ("ab", "a"), ("abw", "aw")])
+def test_p5_a_firewall_that_closes_the_port_is_no_evidence(side, firewalled):
+    cluster = Cluster("abw")
+    cluster.sides = [side]
+    cluster.firewalled = firewalled
+    assert not cluster.run(10_000)
+    assert not cluster.nodes["a"].is_suspected
+    cluster.sides = ["bw"]
+    assert cluster.run(7000) == "a"
 
 
 def test_p5_a_late_answer_is_no_evidence():
