@@ -109,7 +109,7 @@ def cluster(monkeypatch):
 
 @pytest.fixture
 def ours(cluster):
-    return lock._Lock(cluster, "job", TTL_MS)
+    return lock.Lock(cluster, "job", TTL_MS)
 
 
 def run(*options):
