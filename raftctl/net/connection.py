@@ -239,6 +239,11 @@ class PeerConnection:
                 yield target
         yield from () if has_first else skipped
 
+    def _shares_route(self, ip: str) -> bool:
+        """Return True if this is the first network's connection, and the second's works and goes to `ip`."""
+        connections = () if self.route else self._peer.connections
+        return any(one.route and one.route[1] == ip and one.works for one in connections)
+
     def _new_handshake(self) -> Handshake:
         dialer = self._dialer
         own = dialer.own_hello(str(self._address), next(dialer.generations))
@@ -307,7 +312,13 @@ class PeerConnection:
         poller = select.poll()
         poller.register(sock, select.POLLIN)
         poller.register(waker, select.POLLIN)
+        ip = self._cached_addresses[0][1][0]
         while not waker.is_stopped:
+            # A name with an address on each network may have been dialed before the second was known.
+            if self._shares_route(ip):
+                if any(target[1][0] != ip for target in self._dialer.cached_addresses(self._address)):
+                    return OSError("it was on the second network")
+                ip = ""  # ask only once, because that triggers a lookup
             if established.is_revoked(self._dialer.secrets):
                 return ProtocolError("its key was removed from the secret file")
             self._peer.announce()

@@ -102,7 +102,8 @@ class SecondNetwork:
         peers = {address: ip for address, ip in self._peers.items() if own and _may_be_own(config, ip)}
         ping_s = min(max(config.election_min_ns / 1e10, _PING_S[0]), _PING_S[1])
         self._dialer.set_second(SecondRoutes(own, peers, ping_s) if config.second_network else None)
-        self._resolver.set_second({address: (own, ip) for address, ip in peers.items()})
+        # A notice to an address that both hosts have, such as Docker's, would look like one from a copy.
+        self._resolver.set_second({address: (own, ip) for address, ip in peers.items() if ip != own})
 
     def _run(self) -> None:
         while not self._is_closed:

@@ -353,6 +353,19 @@ def test_a_name_with_both_addresses_is_dialed_at_the_other_one_first(pair):
     assert {ip for ip, _ in pair.relays[SECOND].sources} == {OWN_IP}
 
 
+@pytest.mark.parametrize("ips", [(PEER_IP, "127.0.0.1"), (PEER_IP,)])
+def test_a_connection_that_was_on_the_second_network_before_the_key_leaves_it_if_it_can(pair, ips):
+    pair.dialer.cached_addresses = lambda address: [(socket.AF_INET, (ip, address.port)) for ip in ips]
+    pair.dialer.set_targets([pair.address])
+    pair.events.wait_kind(ConnectionUp)
+    pair.send()
+    pair.start(FIRST, SECOND)
+    pair.wait_for(FIRST, SECOND)
+    wait_until(lambda: len(pair.relays[FIRST].sources) == len(ips) - 1)
+    pair.check()
+    assert len(pair.relays[SECOND].sources) == 2
+
+
 def test_p8_an_invalid_frame_closes_both_connections(pair):
     up = pair.start(FIRST, SECOND)
     pair.send(1)

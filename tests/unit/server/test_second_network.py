@@ -89,6 +89,17 @@ def test_a_peer_cannot_have_a_vip_or_anything_outside_the_subnet_dialed(configur
     assert saved == [resolver.second, {}]
 
 
+def test_an_address_that_both_hosts_have_gets_no_notices_and_identifies_neither(configure):
+    """Docker gives its bridge the same address on every host."""
+    dialed = []
+    saved = []
+    resolver = SimpleNamespace(second={H2: ("10.9.0.1", "10.9.0.2")}, set_second=saved.append)
+    second = SecondNetwork(configure("10.9.0.0/24"), SimpleNamespace(set_second=dialed.append), resolver)
+    second.note(H2, "10.9.0.1")
+    assert saved[-1] == {}
+    assert dialed[-1].peers == {H2: "10.9.0.1"}  # so that the network is reported as lost
+
+
 def test_only_the_host_that_has_the_remembered_address_starts_without_its_first(configure, tmp_path):
     peer = {"address": H2, "ip": ["10.1.0.2"], "port": 8089, "second": ["127.0.9.1", "127.0.9.2"]}
     write_peers(str(tmp_path), [peer])
