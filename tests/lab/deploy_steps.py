@@ -3,7 +3,6 @@
 import json
 import os
 import shlex
-import signal
 import subprocess
 import sys
 
@@ -380,18 +379,18 @@ def operators(site):
     second = site.copy_directory()
     (second / "secret").unlink()
     (second / "config.json").write_text(json.dumps({**CONFIG, "logLevel": "warning"}))
-    site.configure(logLevel="debug")
+    gate = ["sh", "-c", "until test -e /run/go; do sleep 0.2; done"]
+    site.configure(monitor={"run": gate, "timeout": "2 min"})
     with site.client():
         running = site.start()
-        running.read_until(": checked")
-        os.kill(running.pid, signal.SIGSTOP)
-        site.deploy(directory=second, status=1, says=["another"])
-        os.kill(running.pid, signal.SIGCONT)
+        running.read_until("waiting for the new monitor")
+        site.deploy(directory=second, status=1, says=["another deploy"])
+        site.on(SERVERS, "touch /run/go")
         expect(running.finish().status == 0, "the first operator has failed")
         site.expect_deployed()
         site.deploy(directory=second)
         site.expect_file("config.json", text=(second / "config.json").read_text())
-        site.configure(logLevel="info")
+        site.configure(monitor=None, logLevel="debug")
         both = [site.start(), site.start(directory=second)]
         statuses = [each.finish().status for each in both]
         expect(set(statuses) <= {0, 1}, f"two operators at the same moment have got {statuses}")
