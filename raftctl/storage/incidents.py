@@ -51,6 +51,7 @@ class Incidents:
         self.kills_path = os.path.join(data_dir, "killed")
         self.kills: tuple[Kill, ...] = ()
         self.failed_starts: tuple[FailedStart, ...] = ()
+        self.cleared_at = 0.0  # the Unix time of this process's last `clear`
         self._starts_path = os.path.join(data_dir, "failed-starts")
         self._lock = threading.Lock()
 
@@ -88,6 +89,7 @@ class Incidents:
             _remove(self.kills_path)
             _remove(self._starts_path)
             self.kills = self.failed_starts = ()
+            self.cleared_at = time.time()
 
     def _read_failed_starts(self) -> Iterator[FailedStart]:
         for at, name, text in _read(self._starts_path):

@@ -47,7 +47,7 @@ class _Server:
             Contacts(),
             drain=SimpleNamespace(is_on=False),
             disk_watch=SimpleNamespace(
-                free_bytes=None, incidents=SimpleNamespace(kills=(), failed_starts=())
+                free_bytes=None, incidents=SimpleNamespace(kills=(), failed_starts=(), cleared_at=0)
             ),
         )
         self._handle.attach(process.machine)

@@ -67,7 +67,7 @@ class StatusProbe:
     # The probe doubles as the drain marker, the disk watch and the log writer.
     is_on = False
     free_bytes = None
-    incidents = SimpleNamespace(kills=(), failed_starts=())
+    incidents = SimpleNamespace(kills=(), failed_starts=(), cleared_at=0)
     in_flight_since = None
 
     with_output = True  # as for a client with write access

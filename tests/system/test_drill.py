@@ -164,7 +164,8 @@ def test_a_failed_drill_returns_to_the_former_host_and_can_be_repeated(start, ev
     assert site.drill(other.name)[0] == 1, "a drill elsewhere cannot clear that problem"
 
     fails.unlink()
-    status, text = site.drill(broken.name, "--stay")
+    (hint,) = (each["hint"] for each in site.home.request("status")["problems"] if " drill " in each["hint"])
+    status, text = site.drill(re.search(r" drill ([^ ;]+);", hint)[1].strip("'"), "--stay")
     assert status == 0, text
     assert "start_failed" not in site.home.problem_codes()
 

@@ -88,6 +88,13 @@ def test_p5_a_failed_start_is_reported_across_a_restart_until_it_succeeds_or_is_
         assert not reports()
         wait_for(cluster.leader, other.log_text)
         fail_start()
+        assert leader.raftctl("clear", other.address).returncode == 0
+        assert not {"start_failed", "resource_failed"} & {*leader.problem_codes()}
+        assert other.request("status")["resources"]["failures"], "clear has changed who may lead"
+        wait_for(lambda: other.request("status")["resources"]["eligibility"] == "last_resort", other.log_text)
+        wait_for(lambda: leader.systemd.state("db.service") == "active", leader.log_text)
+        fail_start()
+        assert "resource_failed" in leader.problem_codes()
         reload(other)
         wait_for(lambda: leader.raftctl("transfer", other.address).returncode == 0, other.log_text)
         wait_for(lambda: not reports(), other.log_text)
