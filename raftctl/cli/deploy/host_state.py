@@ -166,7 +166,7 @@ def survey(address: str, secret_name: str) -> HostSurvey:
     record = read_record()
     secret = read_file(secret_name) if secret_name else None
     # A host may have data of an earlier installation, and nothing else.
-    data_dir, *_ = *_find_data_dirs(), os.path.join(SYSTEM_DATA, str(parse(address).port))
+    data_dir = next(iter(_find_data_dirs()), os.path.join(SYSTEM_DATA, str(parse(address).port)))
     identity = read_identity(SYSTEM, data_dir)
     facts = HostSurvey(
         secret=secret.content if secret else b"",
