@@ -224,6 +224,30 @@ def upgrade(site):
     expect(site.run("h2", "raftctl get kept") == "yes", "the store has lost a key")
 
 
+def old_hazard(site):
+    """A cluster of 1.6.19 is upgraded although a new one could not have its file, and gets "same"."""
+    site.configure(logFile=" raftctl.log")
+    site.install_by_hand(program=site.previous_release())
+    site.settle()
+    site.configure(same=["/etc/raftctl", "!*.log"])
+    site.deploy("--overwrite")
+    site.deploy(says=["nothing to deploy"])
+
+
+def drained(site):
+    """A rollback starts nginx again on the leader, although no standby can take over."""
+    site.on(SERVERS, "systemctl enable -q --now nginx")
+    check = {"run": f"sh -c 'sleep 1; {CHECK}'", "timeout": "10 s"}  # by then, a stop of nginx has ended
+    leader, standby = site.install(services=None, check=check, same=["/etc/nginx"])
+    site.run(leader, f"raftctl drain {standby}")
+    with site.client(interruptions=1):
+        site.configure(services=[NGINX], check=None, monitor=WRONG_MONITOR)
+        site.deploy(status=1, says=["the previous files were restored"])
+    site.on(SERVERS, "systemctl is-active nginx && systemctl is-enabled nginx")
+    site.run(leader, f"raftctl undrain {standby}")
+    site.settle()
+
+
 def paused(site):
     """In a pause, an upgrade from 1.6.19 and a key that needs a restart interrupt nothing."""
     site.install_by_hand(program=site.previous_release())
@@ -429,7 +453,7 @@ def times(site):
 
 STEPS = (
     *(first, sudo, prompts, wheel, package),
-    *(changes, mistakes, rollback, undo),
-    *(upgrade, paused, members, dead_host, rotation),
+    *(changes, mistakes, rollback, undo, drained),
+    *(upgrade, old_hazard, paused, members, dead_host, rotation),
     *(adoption, operators, foreign, files, service_user, times),
 )

@@ -6,6 +6,7 @@ import os
 import pty
 import shutil
 import signal
+import zipfile
 
 import pytest
 from support.keys import KEY_B, write_secret
@@ -87,6 +88,17 @@ def test_a_rollback_does_not_take_replication_away(hosts):
         read_until(process, "restarted raftctl")
         process.kill()
     refuse(hosts, "--rollback", status=USAGE, says='"replication" is not rolled back')
+
+
+def test_a_rollback_after_an_upgrade_does_not_undo_an_earlier_edit(hosts):
+    hosts.deploy()
+    hosts.configure(logLevel="debug")
+    hosts.deploy()
+    for name in hosts.names:
+        with zipfile.ZipFile(hosts.top / name / "usr/local/bin/raftctl", "a") as program:
+            program.writestr("raftctl/of_another_release.py", "")
+    assert "install raftctl" in hosts.deploy()
+    refuse(hosts, "--rollback", status=NO, says="raftctl help upgrade")
 
 
 def test_a_failure_on_one_host_changes_none(hosts):

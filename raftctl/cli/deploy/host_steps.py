@@ -187,7 +187,10 @@ class StepRunner:
 
     def _install_program(self) -> None:
         program = self._staged.program
-        write_record(read_record()._replace(is_program_new=True))
+        record = read_record()
+        if not record.is_open:  # only the program changes, and a rollback must not undo an earlier edit
+            record = DeployRecord(record.deployment, written=record.written)
+        write_record(record._replace(is_program_new=True))
         with open(not_none(single_file()), "rb") as file, zipfile.ZipFile(file) as archive:
             name = "raftctl/version.pyc"
             is_compiled = name in archive.namelist() and archive.read(name)[:4] == importlib.util.MAGIC_NUMBER
@@ -223,6 +226,17 @@ class StepRunner:
             if (record := read_record()).is_program_new:
                 write_record(record._replace(is_program_new=False))
         if is_running and with_files:
+            self._apply()
+
+    def _apply(self) -> None:
+        try:
+            self._raftctl("apply")
+        except RaftctlError:
+            status = ask_status()
+            restores_units = not self._staged.deployment and self._staged.change.ran_before
+            if not (restores_units and status and host_state.is_active(status)):
+                raise
+            self._revive()  # a restored check fails until the units that have just stopped run again
             self._raftctl("apply")
 
     def _release_restart_lock(self) -> None:

@@ -173,7 +173,7 @@ def choose_rollback(facts: AllFacts) -> list[str]:
     latest = Counter((each.deployment, each.base) for each in restorable if each.is_open)
     latest = latest or Counter((each.deployment, each.base) for each in restorable)
     if not latest:
-        raise RaftctlError("there is no deployment to roll back")
+        raise RaftctlError("there is no deployment to roll back; for a release, see: raftctl help upgrade")
     deployment, base = latest.most_common()[0][0]
     hosts = [host for host, each in facts.items() if (each.deployment, each.base) == (deployment, base)]
     for host in facts:
