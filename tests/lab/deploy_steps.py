@@ -205,6 +205,8 @@ def undo(site):
         site.configure(monitor=CHECK)
         site.deploy()
         site.run(site.roles()[1], "! systemctl is-active nginx")
+        site.save("config.json", before)
+        site.refuse(status=1, says=[f"no longer has {NGINX}", "--rollback"])
     with site.client(interruptions=1):
         site.deploy("--rollback")
         expect_as_before()

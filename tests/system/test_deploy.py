@@ -90,6 +90,23 @@ def test_a_rollback_does_not_take_replication_away(hosts):
     refuse(hosts, "--rollback", status=USAGE, says='"replication" is not rolled back')
 
 
+def test_an_outdated_directory_does_not_take_replication_away(hosts):
+    write(hosts.site / "agent", "#!/bin/sh\necho replica empty\n", 0o755)
+    hosts.deploy()
+    for name in hosts.names:
+        write(hosts.etc(name) / "config.json", json.dumps({**hosts.config, "replication": "agent"}))
+    refuse(hosts, status=NO, says='no longer has "replication"')
+
+
+def test_a_directory_without_run_bits_leaves_scripts_executable(hosts):
+    server = hosts.names[0]
+    write(hosts.etc(server) / "stop", "exit 0\n", 0o755)
+    write(hosts.site / "stop", "exit 0\n")
+    write(hosts.site / "helper.sh", PASS)
+    hosts.deploy()
+    assert all(os.access(hosts.etc(server) / name, os.X_OK) for name in ("stop", "helper.sh"))
+
+
 def test_a_rollback_after_an_upgrade_does_not_undo_an_earlier_edit(hosts):
     hosts.deploy()
     hosts.configure(logLevel="debug")

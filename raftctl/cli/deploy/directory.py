@@ -58,7 +58,7 @@ def read_directory(path: str) -> SiteDirectory:
     found.pop(secret_name, None)
     for name in found:
         host, _, own = name.removeprefix(_HOSTS).partition("/")
-        if name.startswith(_HOSTS) and (host not in addresses or not own):
+        if name.startswith(_HOSTS) and (host.lower() not in addresses or not own):
             raise UsageError(f"{os.path.join(path, name)} is not in the directory of a host that is listed")
         if name.startswith(_HOSTS) and own == secret_name:
             raise UsageError(f"{os.path.join(path, name)}: all hosts need the same secret; remove this one")
@@ -99,6 +99,7 @@ def _is_ignored(name: str) -> bool:
 
 def _choose_files(top: str, found: dict[str, SiteFile], host: str) -> dict[str, SiteFile]:
     prefix = f"{_HOSTS}{host}/"
+    prefix = next((name[: len(prefix)] for name in found if name.lower().startswith(prefix)), prefix)
     own = {name.removeprefix(prefix): file for name, file in found.items() if name.startswith(prefix)}
     files = {**{name: file for name, file in found.items() if not name.startswith(_HOSTS)}, **own}
     config = os.path.join(top, prefix if CONFIG in own else "", CONFIG)

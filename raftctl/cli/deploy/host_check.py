@@ -62,7 +62,7 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         raise UsageError("this host does not run systemd")
     record = host_state.read_record()
     is_rollback = request.files is None
-    files = record.previous if request.files is None else request.files
+    files = record.previous if request.files is None else _keep_run_bits(request.files)
     program = host_state.find_program()
     status = host_state.ask_status()
     change = _compare_files(files, record, secret_name)
@@ -98,6 +98,8 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         if is_rollback and restarts and _has_database(installed) != _has_database(loaded):
             # Without the key, the database stays read-only, and any server may get the VIP beside its copy.
             raise UsageError('an edit of "replication" is not rolled back; see: raftctl help replication')
+        if installed and status and host_state.is_active(status) and not is_rollback:
+            change = change._replace(drops=_find_dropped(installed, loaded))
         change = change._replace(applies=applies, restarts=restarts)
         if applies or change.removes or change.upgrades or not status:
             _check(staged, loaded, edit, change, status)
@@ -119,6 +121,23 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
 def find_running(units: Sequence[str]) -> tuple[str, ...]:
     states = call_systemctl(SYSTEMD, ["is-active", "--", *units]).stdout.split() if units else []
     return tuple(unit for unit, state in zip(units, states) if state in ("active", "activating", "reloading"))
+
+
+def _keep_run_bits(files: dict[str, SiteFile]) -> dict[str, SiteFile]:
+    """A checkout or a copy may have lost them, and no check sees what a script or a unit calls."""
+
+    def is_program(name: str) -> bool:
+        present = host_state.read_file(name)
+        return present.is_executable if present else files[name].content.startswith(b"#!")
+
+    return {name: SiteFile(f.content, f.is_executable or is_program(name)) for name, f in files.items()}
+
+
+def _find_dropped(installed: Config, loaded: Config) -> tuple[str, ...]:
+    node = loaded.nodes[0]
+    dropped = [unit for unit in installed.nodes[0].services if unit not in node.services]
+    dropped += ['"replication"'] * (_has_database(installed) and not node.replication)
+    return tuple(dropped) if node.priority else ()
 
 
 def _has_database(loaded: Config | None) -> bool:

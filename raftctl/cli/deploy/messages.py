@@ -54,6 +54,7 @@ class HostChange(NamedTuple):
     writes: tuple[str, ...] = ()
     removes: tuple[str, ...] = ()
     conflicts: tuple[str, ...] = ()  # those of `writes` whose content on the host is not from a deployment
+    drops: tuple[str, ...] = ()  # the active host's units, or its database, that config.json no longer has
     version: str = ""  # of the installed program
     is_foreign: bool = False  # the program is a package's, or is not a single file
     installs: bool = False  # the program would be written

@@ -95,6 +95,9 @@ def find_overwritten(changes: AllChanges) -> Iterator[str]:
             yield f"{host}: /etc/raftctl/{name} differs, and was not written by deploy"
         if change.installs and _rank(change.version) > _rank(__version__):
             yield f"{host}: raftctl {change.version} is installed, which is newer than {__version__}"
+        for name in change.drops:
+            hint = "" if name.startswith('"') else "; if the last deployment added it, use --rollback"
+            yield f"{host}: config.json no longer has {name}, so that service would stop{hint}"
 
 
 def _rank(version: str) -> tuple[list[int], bool]:

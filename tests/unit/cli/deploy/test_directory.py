@@ -48,6 +48,10 @@ def test_a_hosts_directory_overrides_files_for_that_host(read):
     assert found == {"h1": {"a": b"shared"}, "h2": {"a": b"own"}, "h3": {"b": b"own"}}
 
 
+def test_a_hosts_directory_may_be_spelled_as_in_the_configuration(read):
+    assert "a" in read({"hosts/DB1/a": ""}, clusterNodes=["DB1", "DB2"]).files["db1"]
+
+
 @pytest.mark.parametrize(
     "role", [{}, {"witness": "h4", "clusterNodes": ["h1", "h3"], "priorities": {"h3": 0}}]
 )

@@ -179,6 +179,11 @@ def test_only_overwrite_replaces_a_newer_program(version, count):
     assert len(list(plan.find_overwritten({"h1": HostChange(version=version, installs=True)}))) == count
 
 
+def test_only_overwrite_drops_a_service():
+    (line,) = plan.find_overwritten({"h1": HostChange(drops=("nginx.service",)), "h2": HostChange()})
+    assert "nginx.service" in line and "--rollback" in line
+
+
 def test_a_rollback_leaves_out_a_host_that_has_missed_the_deployment():
     missed = MEMBER._replace(deployment="older", base="oldest")
     assert plan.choose_rollback(cluster(h1=missed)) == ["h2", "h3"]
