@@ -28,7 +28,7 @@ def run_as_operator(lab, command, status=0):
     ssh = shlex.join(["sh", "-c", _SSH.format(lab=shlex.join(lab.command)), "ssh"])
     print(f"    op# {command.strip()}", flush=True)
     done = subprocess.run(
-        [*lab.command, "run", "op", "--", "sh", "-c", command],
+        ["sh", "-c", command],
         cwd=checkout,
         env=dict(os.environ, RAFTCTL_SSH=ssh),
         stdin=subprocess.DEVNULL,
