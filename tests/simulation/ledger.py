@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from raftctl.failover.causes import Reason
 from raftctl.failover.model import Eligibility
 from raftctl.util.quantities import MILLISECOND, SECOND
-from simulation.databases import Entry, Log
+from simulation.databases import Entry, Log, is_prefix
 
 if TYPE_CHECKING:
     from raftctl.cluster.visible_state import NodeStatus
@@ -68,12 +68,14 @@ class Ledger:
         self.counts: collections.Counter[str] = collections.Counter()
         self.tenure: _Tenure | None = None
         self.claim: tuple[int, Database | None] = (0, None)  # the latest takeover record, and whose it is
+        self.heirs: set[Database] = set()  # those that an emergency start has promoted since `tenure` began
         self.live: list[Entry] = []  # the writes that the next primary should have
         self._served_ns = 0  # for how long primaries have accepted writes
         self._written_ns: dict[Entry, int] = {}  # that time at each write
         self._watched_ns = 0  # that time when the primary last answered, and its leader could commit
         self._saved: set[Entry] = set()
         self._copies = 0
+        self._last_copy: dict[Database, Log] = {}
         self._served_record = 0  # the last takeover record under which a primary has had the VIP
         self._was_cut_short = False  # a record has been closed before that, which may cost a copy (P10.8)
         self.waived: dict[object, set[Entry]] = {}  # the losses that each command of an operator accepts
@@ -233,6 +235,7 @@ class Ledger:
         if is_emergency:
             self.count("an emergency start")
             self.waive(database, database)
+            self.heirs.add(database)
             return
         for other in world.replication.databases:
             if other is not database and other.is_writable and other not in self._strays and self.tenure:
@@ -248,6 +251,7 @@ class Ledger:
         self._check_loss(database, lost)
         self.live = [each for each in database.log if each.is_write]
         self.tenure = _Tenure(database, database.host.supervisor.report.record)
+        self.heirs.clear()
         self._strays.discard(database)
         self.erased.discard(database)
         world.replication.on_promoted(database)
@@ -301,6 +305,7 @@ class Ledger:
         if self._world.profile.is_orderly and not self._was_cut_short:
             self._world.fail("P10: a copy without a fault", database.host.name)
         self._saved.update(log)
+        self._last_copy[database] = log
         self._copies += 1
         self.count("a copy")
         self._world.announce(database.host.name, "the database is saved")
@@ -310,7 +315,13 @@ class Ledger:
         """Check that `database` may replace its data with `log`."""
         kept = set(log)
         dropped = [each for each in database.log if each.is_write and each not in kept]
-        unseen = [each for each in dropped if each not in self._saved]
+        # After its copy, a standby may receive more from its former source, which must save that in turn.
+        copy = self._last_copy.get(database)
+        others = [each for each in self._world.replication.databases if each is not database]
+        has_grown = copy and is_prefix(copy, database.log)
+        if has_grown and any(is_prefix(database.log, each.durable) for each in others):
+            kept.update(database.log)
+        unseen = [each for each in dropped if each not in self._saved and each not in kept]
         if unseen:
             name = database.host.name
             self._world.fail("P10: writes are discarded unseen", f"{name}: {len(unseen)}, from {unseen[0]}")

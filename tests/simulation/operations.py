@@ -339,6 +339,7 @@ class Operator:
     ) -> None:
         """Write the new cluster's data, retrying if killed before the commit point, then check the result."""
         node = config_of(host)
+        host.disk.is_full = False  # the command would refuse, and say to free up space
         if rng.chance(0.3):
             host.disk.die_at = host.disk.count + rng.between(1, 60)
         self._begun += 1
@@ -401,6 +402,13 @@ class Operator:
         for host in self._world.hosts:
             if host.process and host not in healthy and self._is_outside(host.process):
                 self._wipe_and_join(host, healthy[0])
+
+    def wipe_latecomers(self) -> None:
+        """Wipe the hosts that were down during `clean_up`, and have returned with a former cluster's data."""
+        members = self._members
+        for host in self._world.hosts if members else ():
+            if host.process and self._world.checkers.clusters.is_former(host.process.machine.cluster_id):
+                self._wipe_and_join(host, members[0])
 
     def _finish(self) -> None:
         while self._is_busy:

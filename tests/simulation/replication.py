@@ -137,7 +137,8 @@ class Replication:
             if world.now >= latest:
                 world.fail("P10: the databases do not converge after healing", self._describe())
             follow_advice(world)
-            if self.serving:
+            world.operator.wipe_latecomers()
+            if any(not each.host.emergency.resources for each in self.serving):
                 attended_at = world.now
             elif world.now - attended_at > _PATIENCE_NS and (why := self._why_operator()):
                 attended_at = world.now
@@ -150,8 +151,8 @@ class Replication:
     def _why_operator(self) -> str:
         """Return the documented reason why no database may be promoted without `raftctl promote`, or ""."""
         ledger = self._world.ledger
-        # A database is the last primary from its claim on, even if it has never been promoted.
-        if ledger.erased & {ledger.claim[1], ledger.tenure and ledger.tenure.database}:
+        # A database is the last primary from its claim or emergency start on, even without a promotion.
+        if ledger.erased & {ledger.claim[1], ledger.tenure and ledger.tenure.database, *ledger.heirs}:
             return "the last primary has lost its data"
         if ledger.tenure is None:
             return "several have data" if sum(bool(each.log) for each in self.databases) > 1 else ""
