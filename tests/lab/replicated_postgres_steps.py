@@ -163,7 +163,7 @@ def interrupted(site):
 
 
 def _make_synchronous(site):
-    setting = shlex.quote(display("raftctl-recipes.7", "synchronous_standby_names"))
+    setting = shlex.quote(display("raftctl-postgresql.7", "synchronous_standby_names"))
     site.on(site.servers, f"echo {setting} >> {CONF}/postgresql.conf && sync -f /etc")
     site.on(site.servers, "systemctl reload postgresql")
 

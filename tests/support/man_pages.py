@@ -47,5 +47,5 @@ def display_block(name, marker):
 
 def documented_monitors():
     """Return unit → `monitor` for the packages to which `raftctl help tested` gives one."""
-    entries = re.findall(r"// (\S+)\n *({.*})", example("raftctl-recipes.7", "// exim4"))
+    entries = re.findall(r"// (\S+)\n *({.*})", example("raftctl-services.7", "// exim4"))
     return {unit: json.loads(monitor) for unit, monitor in entries}

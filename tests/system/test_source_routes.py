@@ -38,7 +38,7 @@ def read_routes():
 
 def execute(setting):
     """Run the unit's commands for a setting. As in systemd, one that starts with a dash may fail."""
-    unit = example("raftctl-recipes.7", "ExecStart=ip route prepend default")
+    unit = example("raftctl-migration.7", "ExecStart=ip route prepend default")
     for dash, command in re.findall(rf"^{setting}=(-?)(.*)", unit, re.MULTILINE):
         subprocess.run(command.split(), capture_output=True, timeout=TIMEOUT_S, check=not dash)
 

@@ -194,8 +194,8 @@ def test_the_topic_that_a_warning_names_covers_its_subject(capfd, topic, subject
 @pytest.mark.parametrize("name", [path.name for path in sorted(TOP.glob("units/recipes/*"))])
 def test_a_recipe_has_one_topic_which_repeats_none_of_its_files(capfd, name):
     (title,) = (title for title, source in manual.topics().items() if f"raftctl recipe {name} " in source)
-    text = explained(capfd, name)
-    assert text == explained(capfd, title)
+    text = explained(capfd, title)
+    assert text in explained(capfd, name)
     script = explained(capfd, "--example", name)
     assert script == explained(capfd, "--example", title)
     for path in TOP.glob(f"units/recipes/{name}/*"):

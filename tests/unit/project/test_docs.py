@@ -293,7 +293,7 @@ def test_the_state_diagram_shows_exactly_the_transitions_of_the_controller():
 def test_the_manual_lists_the_packages_that_the_lab_tests():
     command = [sys.executable, str(TOP / "tests/lab/services"), "--list"]
     tested = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=True).stdout
-    source = section("raftctl-recipes.7", "Tested packages and their units")
+    source = section("raftctl-services.7", "Tested packages and their units")
     listed = table_rows(source)
     assert listed and listed == [tuple(line.split()) for line in tested.splitlines()]
 

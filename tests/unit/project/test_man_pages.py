@@ -1,11 +1,13 @@
 """The man pages are current and well-formed, the manual's links resolve, and the generator is strict."""
 
+import ast
 import re
 import shutil
 import subprocess
 
 import manual as generator
 import pytest
+from support import man_pages
 from support.man_pages import PAGES, literals, page
 from support.paths import TOP
 
@@ -68,6 +70,26 @@ def test_man_shows_each_line_of_code_unchanged_and_without_warnings(name):
 def test_whatis_finds_the_summary(name):
     summary = page(name).splitlines()[0].partition(": ")[2]
     assert f'"{name[:-2]} - {summary}"' in run("man-db", "lexgrog", TOP / "man" / name).stdout
+
+
+@pytest.mark.slow
+def test_the_manual_has_each_example_that_a_lab_program_runs():
+    """The lab is not part of the test suite, so an edit of the manual could break it unnoticed."""
+    programs = [path.read_text() for path in TOP.glob("tests/lab/*") if path.is_file()]
+    calls = [
+        node
+        for source in programs
+        if "man_pages" in source
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call)
+        and getattr(node.func, "id", None) in ("example", "steps", "display", "display_block")
+        and all(isinstance(argument, ast.Constant) for argument in node.args)
+    ]
+    assert calls
+    for call in calls:
+        print(ast.unparse(call))
+        options = {keyword.arg: keyword.value.value for keyword in call.keywords}
+        assert getattr(man_pages, call.func.id)(*(argument.value for argument in call.args), **options)
 
 
 def test_the_main_page_refers_to_all_others():
