@@ -202,7 +202,7 @@ def test_public_actions_are_documented(name, title):
 
 def test_error_codes_are_documented_with_their_exit_statuses():
     source = section("raftctl-protocol.7", "Error codes")
-    documented = dict(term.rstrip(")").split(" (") for term in terms(source))
+    documented = {code: status for code, status, _ in table_rows(source)}
     assert documented == {name: str(status) for name, (status, _) in ERROR_CODES.items()}
 
 
