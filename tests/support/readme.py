@@ -14,11 +14,13 @@ class Section:
     def __init__(self, title):
         pattern = rf"^(#+) {re.escape(title)}\n(.*?)(?=^(?:##|\1) |\Z)"
         self._text = re.search(pattern, README.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)[2]
-        self.subtitles = re.findall(r"^###+ (.*)", self._text, re.MULTILINE)
 
-    def block(self, language=""):
+    def blocks(self, language):
+        return [text for name, text in _BLOCK.findall(self._text) if name == language]
+
+    def block(self, language):
         """Return the first code block in `language`."""
-        return next(text for name, text in _BLOCK.findall(self._text) if name == language)
+        return self.blocks(language)[0]
 
     def code(self, start):
         """Return the first inline code that begins with `start`."""

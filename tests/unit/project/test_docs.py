@@ -263,7 +263,10 @@ def test_help_finds_the_topics_that_the_readme_names(topic):
 
 def test_readme_configuration_loads(tmp_path):
     write_secret(tmp_path / "secret")
-    load_text(Section("raftctl").block("json"), tmp_path)
+    config = json.loads(Section("Install").block("json"))
+    load_text(json.dumps(config), tmp_path)
+    config.update(json.loads("{" + Section("Run a service").block("json") + "}"))
+    load_text(json.dumps(config), tmp_path)
 
 
 def test_readme_refers_only_to_existing_files():
