@@ -32,7 +32,28 @@ from raftctl.util.error_codes import ERROR_CODES
 
 README = (TOP / "README.md").read_text(encoding="utf-8")
 MAX_LINE_LENGTH = 110
-MAX_README_WORDS = 1700
+MAX_README_WORDS = 830
+MAX_MANUAL_WORDS = 42_000
+# To give one page more, take it from another.
+MAX_PAGE_WORDS = {
+    "raftctl-faq.7": 600,
+    "raftctl-fencing.7": 1100,
+    "raftctl-guarantees.7": 3200,
+    "raftctl-hooks.7": 2200,
+    "raftctl-migration.7": 2400,
+    "raftctl-operations.7": 4500,
+    "raftctl-postgresql.7": 1200,
+    "raftctl-protocol.7": 3100,
+    "raftctl-recipes.7": 3100,
+    "raftctl-replication.7": 950,
+    "raftctl-security.7": 1450,
+    "raftctl-services.7": 2900,
+    "raftctl-setup.7": 2300,
+    "raftctl-stability.7": 2300,
+    "raftctl.1": 5400,
+    "raftctl.3": 650,
+    "raftctl.json.5": 4500,
+}
 TIMEOUT_S = 60
 
 
@@ -78,6 +99,12 @@ def options_in(source):
         *(code for code in marked(source) if code[0] == "-"),
     ]
     return set(re.findall(r"(?<![\w-])--?\w[\w-]*", " ".join(texts)))
+
+
+def count_words(source):
+    """Count what a reader sees, including code, but not markup or bullets."""
+    text = re.sub(r"(?m)^ *```.*|^[ |:-]+$|^ *(?:-|#+) |\\$|\]\([^)]*\)", "", source)
+    return len(re.sub(r"(?m)^\|.*", lambda row: row[0].replace("|", " "), text).split())
 
 
 def load_text(text, directory):
@@ -243,7 +270,7 @@ def test_hook_events_variables_and_fields_are_documented():
 
 
 def test_readme_is_short_enough_to_finish():
-    assert len(README.split()) <= MAX_README_WORDS, "caveats and details belong in the manual"
+    assert count_words(README) <= MAX_README_WORDS, "caveats and details belong in the manual"
 
 
 def test_readme_mentions_only_existing_commands_and_options():
@@ -275,6 +302,15 @@ def test_readme_refers_only_to_existing_files():
 
 
 # --- formatting
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_each_page_keeps_to_its_budget(name):
+    assert count_words(page(name)) <= MAX_PAGE_WORDS[name], "cut repetition, and what a message already says"
+
+
+def test_the_budgets_keep_the_manual_short():
+    assert sum(MAX_PAGE_WORDS.values()) <= MAX_MANUAL_WORDS
 
 
 @pytest.mark.parametrize("name", ["README.md", *(f"man/{name}.md" for name in PAGES)])

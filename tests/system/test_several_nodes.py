@@ -1,4 +1,4 @@
-"""The examples of README.md that need no hosts, apart from ports and directories."""
+"""Runs the example of several nodes in raftctl(1), with other ports and directories."""
 
 import json
 import re
@@ -6,22 +6,20 @@ import shlex
 import subprocess
 
 from support.cluster import PROGRAM, WAIT_TIMEOUT_S, free_ports, raftctl
-from support.readme import Section
+from support.man_pages import example
 
 PORT = re.compile(r"\b\d{4,5}\b")
 
 
 def test_two_nodes_of_one_file_join_each_other(tmp_path):
-    section = Section("Several nodes in one file")
-    printed = PORT.findall(section.block("json"))
+    blocks = example("raftctl.1", '"raft-two"'), example("raftctl.1", "two.json start")
+    printed = PORT.findall(blocks[0])
     ports = dict(zip(printed, map(str, free_ports(len(printed)))))
-    text, session = (
-        PORT.sub(lambda port: ports[port[0]], section.block(each)) for each in ("json", "console")
-    )
+    text, session = (PORT.sub(lambda port: ports[port[0]], block) for block in blocks)
     config = json.loads(text)
     for number, node in enumerate(config["nodes"]):
         node["dataDir"] = f"data{number}"
-    path = tmp_path / section.code("two")
+    path = tmp_path / "two.json"
     path.write_text(json.dumps(config))
     (start, _), *steps = re.findall(r"^\$ raftctl ([^&\n]*).*\n([^$]*)", session, re.MULTILINE)
     daemon = subprocess.Popen([*PROGRAM, *shlex.split(start)], cwd=tmp_path)
