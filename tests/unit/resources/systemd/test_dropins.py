@@ -24,6 +24,7 @@ from raftctl.resources.systemd.systemctl import disable_hint
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Timer
+from raftctl.util.installation import program
 
 SERVICE = "raft-daemon-1"
 
@@ -133,6 +134,15 @@ def test_p6_a_standby_does_not_check_the_file_system_of_a_listed_mount(machine):
 def spare(machine, unit):
     """Return the drop-in that systemd finds if the unit's own directory is deleted."""
     return machine.directory / "etc.attached" / f"{unit}.d" / "50-raftctl.conf"
+
+
+def test_only_the_program_that_the_service_runs_judges_its_drop_ins(machine):
+    loaded = machine.configure("a")
+    machine.install()
+    shutil.rmtree(machine.units / "a.service.d")
+    assert check_config.dropin_warnings(loaded.nodes[0])
+    machine.unit.write_text(machine.unit.read_text().replace(program()[-1], "/opt/other-release"))
+    assert check_config.dropin_warnings(loaded.nodes[0]) == []
 
 
 def test_p6_a_reverted_unit_stays_guarded_and_is_reported_until_it_is_repaired(machine):
