@@ -128,10 +128,9 @@ class ScriptCheck:
         self._context = context
         self._is_running = False
         self._logged: tuple[CheckedScript, ...] = ()
-        self._report = UnusableScripts()
         self._timer = context.loop.after(0, self._check)
         self._is_closed = False
-        context.reports.add(UnusableScripts, lambda: self._report)
+        context.reports.publish(UnusableScripts())
 
     def reload(self) -> None:
         if self._timer.is_set:
@@ -166,10 +165,7 @@ class ScriptCheck:
         events = (
             script.event for script, may_be_provided in unusable.items() if is_running or not may_be_provided
         )
-        report = UnusableScripts(tuple(dict.fromkeys(events)))
-        if report != self._report:
-            self._report = report
-            self._context.reports.send(UnusableScripts)
+        self._context.reports.publish(UnusableScripts(tuple(dict.fromkeys(events))))
 
 
 def _suggest(path: str) -> str:

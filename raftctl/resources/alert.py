@@ -30,10 +30,9 @@ class AlertCommand:
         self.runner = HookRunner(context, ALERT, self._finished)
         self._alerts = Alerts()
         self._is_sending = False
-        self._status = ipc.AlertStatus()
         self._poll_timer = Timer()
         self._reports.add(ipc.AlertPoll, lambda: ipc.AlertPoll() if context.config.alert else None)
-        self._reports.add(ipc.AlertStatus, lambda: self._status)
+        self._reports.publish(ipc.AlertStatus())
 
     def reload(self) -> None:
         """Use the configured command from now on, and clear its failure."""
@@ -41,7 +40,7 @@ class AlertCommand:
             self._alerts = Alerts(self._lease.facts.term if self._lease.is_leader else 0)
         self._had_command = bool(self._context.config.alert)
         self._alerts.reset_backoff()
-        self._set_status(ipc.AlertStatus())
+        self._reports.publish(ipc.AlertStatus())
         self.poll()
 
     def poll(self) -> None:
@@ -71,18 +70,13 @@ class AlertCommand:
         self._is_sending = False
         self._alerts.finish(self._loop.now(), succeeded=outcome.succeeded)
         if outcome.succeeded:
-            self._set_status(ipc.AlertStatus())
+            self._reports.publish(ipc.AlertStatus())
             return
         self.runner.count_failure()
         if self._alerts.is_failing:
             self._context.log.error("[Event: %s] the command keeps failing; retrying in a minute", ALERT)
             # The output is left out, because it may repeat the arguments, which may hold a token.
-            self._set_status(ipc.AlertStatus(outcome._replace(line="").as_result(ALERT)))
-
-    def _set_status(self, status: ipc.AlertStatus) -> None:
-        if status != self._status:
-            self._status = status
-            self._reports.send(ipc.AlertStatus)
+            self._reports.publish(ipc.AlertStatus(outcome._replace(line="").as_result(ALERT)))
 
     def close(self) -> None:
         """Kill the command, because the supervisor is exiting."""

@@ -324,8 +324,7 @@ class Monitors(_ProbeSet):
         self._lease = lease
         self._context = context
         self._on_start = on_start
-        self._verdict = MonitorVerdict()
-        context.reports.add(MonitorVerdict, lambda: self._verdict)
+        context.reports.publish(MonitorVerdict())
         self.reload()
 
     def reload(self) -> None:
@@ -363,9 +362,6 @@ class Monitors(_ProbeSet):
             self._set_verdict(passed=True)
 
     def _set_verdict(self, *, passed: bool) -> None:
-        verdict = MonitorVerdict(self._lease.facts.term, passed)
-        if verdict != self._verdict:
-            self._verdict = verdict
-            self._context.reports.send(MonitorVerdict)
-            if passed:
-                self._on_start(None)
+        is_new = self._context.reports.publish(MonitorVerdict(self._lease.facts.term, passed))
+        if is_new and passed:
+            self._on_start(None)

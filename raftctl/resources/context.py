@@ -91,6 +91,15 @@ class NodeReports:
         """Register `source`, which returns the current report of this `kind`, or None if there is none."""
         self._sources[kind] = source
 
+    def publish(self, report: ipc.ToNode) -> bool:
+        """Make `report` the current one of its kind. If that is a change, send it and return True."""
+        kind = type(report)
+        if report == self.current(kind):
+            return False
+        self.add(kind, lambda: report)
+        self.send(kind)
+        return True
+
     def current(self, kind: type[_Report]) -> _Report | None:
         """Return the current report of this `kind`, or None if there is none."""
         report = self._sources[kind]() if kind in self._sources else None

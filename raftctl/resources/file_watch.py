@@ -46,10 +46,9 @@ class FileWatch:
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._report = FileDigests()
         self._scan: _Scan | None = None
         self._timer = Timer()
-        context.reports.add(FileDigests, lambda: self._report)
+        context.reports.publish(FileDigests())
         self.reload()
 
     def reload(self) -> None:
@@ -58,7 +57,7 @@ class FileWatch:
             return
         self.close()
         if not (node.secrets and file_digests.listed_paths(node)):
-            self._send(FileDigests())
+            self._context.reports.publish(FileDigests())
             return
         self._scan = scan = _Scan(node)
         self._timer = self._context.loop.after(STALL_NS, lambda: self._report_stall(scan))
@@ -70,15 +69,10 @@ class FileWatch:
 
     def _report_stall(self, scan: _Scan) -> None:
         error = f"reading it has taken more than {STALL_NS // SECOND} s"
-        self._send(FileDigests(scan.node.same, errors={scan.path: error}))
+        self._context.reports.publish(FileDigests(scan.node.same, errors={scan.path: error}))
 
     def _finish(self, scan: _Scan, report: FileDigests) -> None:
         if scan is self._scan:
             self.close()
-            self._send(report)
+            self._context.reports.publish(report)
             self._timer = self._context.loop.after(max(POLL_NS, _DUTY_CYCLE * scan.cpu_ns), self.reload)
-
-    def _send(self, report: FileDigests) -> None:
-        if report != self._report:
-            self._report = report
-            self._context.reports.send(FileDigests)

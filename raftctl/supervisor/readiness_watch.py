@@ -34,13 +34,12 @@ class ReadinessWatch:
         self._is_standby = True
         self._is_closed = False
         self._streaks: dict[str, int] | None = None
-        self._report = ipc.Readiness()
         # Used only by the thread: systemd's last answer, its inputs, and when it expires.
         self._needs = Needs()
         self._inputs: object = None
         self._expires_ns = 0
         self._timer = context.loop.after(_FIRST_POLL_NS, self._poll)
-        context.reports.add(ipc.Readiness, lambda: self._report)
+        context.reports.publish(ipc.Readiness())
 
     def follow(self, report: Report) -> None:
         self._is_standby = not (report.record or report.emergency.resources)
@@ -78,8 +77,5 @@ class ReadinessWatch:
         before = dict.fromkeys(gaps, _POLLS) if self._streaks is None else self._streaks
         self._streaks = {gap: before.get(gap, 0) + 1 for gap in gaps}
         lasting = [shown_line(gap) for gap, polls in self._streaks.items() if polls >= _POLLS]
-        report = ipc.Readiness(tuple(lasting[:_REPORT_LIMIT]))
-        if report != self._report:
-            self._report = report
-            self._context.reports.send(ipc.Readiness)
+        self._context.reports.publish(ipc.Readiness(tuple(lasting[:_REPORT_LIMIT])))
         self._timer = self._context.loop.after(POLL_NS, self._poll)

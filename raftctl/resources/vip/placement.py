@@ -53,10 +53,9 @@ class PlacementWatch:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._peer_ips: tuple[str, ...] = ()
-        self._found = ipc.VipNetworks()
         self._timer = Timer()
         self._is_checking = self._is_queued = self._is_closed = False
-        context.reports.add(ipc.VipNetworks, lambda: self._found)
+        context.reports.publish(ipc.VipNetworks())
 
     def set_peers(self, endpoints: Sequence[ipc.PeerEndpoint]) -> None:
         """Use these peers, whose addresses must be numeric, to find the first network."""
@@ -72,7 +71,7 @@ class PlacementWatch:
         subnet = self._context.config.second_network
         peer_ips = self._peer_ips
         if not (vips and subnet):
-            self._publish(ipc.VipNetworks())
+            self._context.reports.publish(ipc.VipNetworks())
             return
 
         def query() -> ipc.VipNetworks | OSError:
@@ -96,10 +95,5 @@ class PlacementWatch:
         if isinstance(result, OSError):
             self._context.log.warning("cannot find out which network the VIP is on: %s", reason(result))
         else:
-            self._publish(result)
+            self._context.reports.publish(result)
         self._timer = self._context.loop.after(0 if self._is_queued else _POLL_NS, self.reload)
-
-    def _publish(self, found: ipc.VipNetworks) -> None:
-        if found != self._found:
-            self._found = found
-            self._context.reports.send(ipc.VipNetworks)

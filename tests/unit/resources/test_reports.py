@@ -81,6 +81,20 @@ def test_nothing_is_sent_to_an_exited_process(world):
     assert world.received == [] and world.timers == []
 
 
+def test_published_report_is_sent_when_it_changes_and_to_each_new_process(world):
+    unready = ipc.Readiness(("web.service requires db.service",))
+    world.reports.publish(ipc.Readiness())
+    world.reports.attach(world.send)
+    assert [world.reports.publish(each) for each in (ipc.Readiness(), unready, unready)] == [
+        False,
+        True,
+        False,
+    ]
+    world.reports.attach(world.send)
+    sent = [each for each in world.received if isinstance(each, ipc.Readiness)]
+    assert sent == [ipc.Readiness(), unready, unready]
+
+
 def test_changes_are_coalesced_into_one_current_report(world):
     world.reports.attach(world.send)
     world.received.clear()
