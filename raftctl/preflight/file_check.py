@@ -13,11 +13,12 @@ from raftctl.config import installed_unit, permissions
 from raftctl.config.interpreter import executed_files, wrapped_files
 from raftctl.config.schema import NodeConfig
 from raftctl.net.permissions import find_user, user_name
-from raftctl.preflight.site import Hazard, Manager, Service, Site, nearest
+from raftctl.preflight.site import Hazard, Manager, Service, Site
 from raftctl.storage.datadir import require_private
 from raftctl.storage.datadir_medium import is_in_memory
 from raftctl.storage.datadir_origin import has_data
 from raftctl.util.errors import SEE_DATA_DIRECTORY
+from raftctl.util.fs import nearest_existing
 from raftctl.util.installation import program
 
 
@@ -28,7 +29,7 @@ def check_paths(site: Site) -> Iterator[str]:
             yield f'"logFile": {file}: its directory does not exist; create it'
         elif os.path.isdir(file):
             yield f'"logFile": {file} is a directory; use a file path'
-    ancestor = nearest(node.data_dir)
+    ancestor = nearest_existing(node.data_dir)
     if not os.path.isdir(ancestor):
         yield f'"dataDir": {node.data_dir}: {ancestor} is not a directory'
 
@@ -145,7 +146,7 @@ def check_access(site: Site) -> Iterator[str]:
         needs.append((file if os.path.exists(file) else os.path.dirname(file), os.W_OK))
     # systemd creates the default directory, and `svcinstall` that of a hardened service.
     if not (node.data_dir_is_default or service.loaded.hardened or os.path.exists(node.data_dir)):
-        needs.append((nearest(node.data_dir), os.W_OK))
+        needs.append((nearest_existing(node.data_dir), os.W_OK))
     for path, modes in needs:
         with contextlib.suppress(OSError):  # other checks report a missing file
             denied = _find_denied(user, path, modes)

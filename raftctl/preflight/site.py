@@ -109,10 +109,3 @@ def find_service(loaded: Config) -> Service:
 def find_own_service(loaded: Config) -> Service:
     """Like `find_service`, in the daemon itself."""
     return find_service(loaded)._replace(search_path=None, holds_watchdog=True)
-
-
-def nearest(path: str) -> str:
-    """Return `path`, or the nearest directory above it that exists."""
-    while not os.path.lexists(path):
-        path = os.path.dirname(path)
-    return path

@@ -15,10 +15,10 @@ from raftctl.config.command_line import SERVICE_PATH
 from raftctl.config.schema import NodeConfig
 from raftctl.failover import order
 from raftctl.failover.units import Statuses
-from raftctl.preflight.site import nearest
 from raftctl.preflight.unit_check import find_unmet
 from raftctl.preflight.unit_view import UnitQueryError, UnitView
 from raftctl.resources.systemd.systemctl import find_starts
+from raftctl.util.fs import is_below, nearest_existing
 
 _COMMANDS = ("ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost")
 # With these, a unit finds other programs than raftctl does; see systemd.exec(5).
@@ -113,15 +113,15 @@ def _find_fault(path: str, mount_points: Sequence[str], follows_command: bool) -
     """Return what will be wrong with the file when it is due to run, or "" without evidence of that."""
     provided = (*mount_points, *_VOLATILE)
     # The first test keeps the second from triggering an automount.
-    if _is_below(path, provided) or _is_below(path := os.path.realpath(path), provided):
+    if is_below(path, provided) or is_below(path := os.path.realpath(path), provided):
         return ""
-    is_packaged = _is_below(path, _PACKAGED)
+    is_packaged = is_below(path, _PACKAGED)
     if follows_command and not is_packaged:
         return ""
     try:
         return "" if os.stat(path).st_mode & 0o111 else "is not executable"
     except FileNotFoundError:
-        return "does not exist" if is_packaged or not _may_be_mount_point(nearest(path)) else ""
+        return "does not exist" if is_packaged or not _may_be_mount_point(nearest_existing(path)) else ""
     except OSError:
         return ""  # as in a sandbox
 
@@ -133,7 +133,3 @@ def _may_be_mount_point(directory: str) -> bool:
             return os.path.basename(directory) not in ("bin", "sbin", "opt") and not any(entries)
     except OSError:
         return True
-
-
-def _is_below(path: str, directories: Sequence[str]) -> bool:
-    return any(f"{path}/".startswith(f"{each}/") for each in directories)

@@ -19,7 +19,7 @@ from raftctl.config import locate
 from raftctl.config.schema import NodeConfig
 from raftctl.ipc import FileDigests
 from raftctl.resources.systemd import dropins
-from raftctl.util.fs import SafePath, reason
+from raftctl.util.fs import SafePath, is_below, reason
 
 # The limits for each listed path.
 ENTRY_LIMIT = 10_000
@@ -49,9 +49,9 @@ class Tree:
         if self._excluded.match(path):
             return
         # A standby lacks these files, and an open one would keep the leader from unmounting its disk.
-        if _is_below(path, mounts) or _is_below(real := os.path.realpath(path), mounts):
+        if is_below(path, mounts) or is_below(real := os.path.realpath(path), mounts):
             return
-        self._mounts = {path + mount[len(real) :] for mount in mounts if _is_below(mount, [real])}
+        self._mounts = {path + mount[len(real) :] for mount in mounts if is_below(mount, [real])}
         try:
             with SafePath(path) as (name, directory):
                 self._visit(path, real if directory is None else name, directory, 0)
@@ -119,10 +119,6 @@ class Tree:
 def _require(is_within: bool, limit: str) -> None:
     if not is_within:
         raise OSError(errno.EFBIG, f"it exceeds the limit of {limit}")
-
-
-def _is_below(path: str, directories: Sequence[str]) -> bool:
-    return any(f"{path}/".startswith(f"{directory}/") for directory in directories)
 
 
 def listed_paths(node: NodeConfig) -> list[str]:

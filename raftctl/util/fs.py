@@ -14,6 +14,10 @@ import stat
 
 from raftctl.util.errors import not_none
 
+TYPE_CHECKING = False  # avoids importing `typing`; see util/errors.py
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
 # The kernel's limit on symbolic links in one path; see path_resolution(7).
 _MAX_LINKS = 40
 
@@ -231,6 +235,18 @@ def sync_directory(path: str) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def is_below(path: str, directories: Iterable[str]) -> bool:
+    """Return True if `path` is one of `directories`, or inside one. No link is followed."""
+    return any(f"{path}/".startswith(f"{directory}/") for directory in directories)
+
+
+def nearest_existing(path: str) -> str:
+    """Return the absolute `path`, or the nearest directory above it that exists."""
+    while not os.path.lexists(path):
+        path = os.path.dirname(path)
+    return path
 
 
 def file_version(path: str) -> object:

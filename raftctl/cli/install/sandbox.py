@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from raftctl.cli.install.mailers import runs_mailer
 from raftctl.config.schema import NodeConfig
+from raftctl.util.fs import is_below
 
 # The restrictions that `--hardened` applies to every service.
 _ALWAYS = (
@@ -130,8 +131,4 @@ def _device_access(watchdog: str | None) -> list[str]:
 
 
 def _below(paths: Sequence[str], directories: Sequence[str]) -> list[str]:
-    return [
-        path
-        for path in dict.fromkeys(paths)
-        if any(path == directory or path.startswith(directory + "/") for directory in directories)
-    ]
+    return [path for path in dict.fromkeys(paths) if is_below(path, directories)]
