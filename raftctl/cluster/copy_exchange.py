@@ -7,7 +7,6 @@ from raftctl.cluster.peers import Peers
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.failover.model import NOTICE_INTERVAL_NS, Copies, PeerCopies
 from raftctl.raft.core import Core
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import Instance
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import LONG_AGO, Instant
@@ -64,4 +63,4 @@ class CopyExchange:
 
     def _is_server(self, instance: Instance) -> bool:
         is_member = self._core.configuration.find(instance) is not None
-        return is_member and self._core.why_ineligible(instance) is not IneligibleReason.WITNESS
+        return is_member and not self._core.is_witness(instance)

@@ -18,7 +18,6 @@ from raftctl.failover.replication import (
 )
 from raftctl.kv.takeover_record import Record
 from raftctl.raft.core import Core
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import Instance
 from raftctl.util.instants import LONG_AGO, Instant
@@ -136,8 +135,7 @@ class Fitness:
         return [
             member.instance
             for member in self._core.configuration.members
-            if member.instance != self._own
-            and self._core.why_ineligible(member.instance) is not IneligibleReason.WITNESS
+            if member.instance != self._own and not self._core.is_witness(member.instance)
         ]
 
     def _may_be_first(self) -> bool:
@@ -154,8 +152,7 @@ class Fitness:
         if not self.has_database:
             # It would serve a read-only database.
             is_odd = self.primary.host and self._exchange.heard and not self.context.is_holding
-            is_witness = self._core.why_ineligible(self._own) is IneligibleReason.WITNESS
-            return _NO_KEY if is_odd and not is_witness else ""
+            return _NO_KEY if is_odd and not self._core.is_witness(self._own) else ""
         if self.unfit and self._exchange.reported_at is None:
             return "the database has not been checked yet"
         return f"the database {self.unfit.describe()}" if self.unfit else ""

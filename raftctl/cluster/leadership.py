@@ -26,7 +26,6 @@ from raftctl.failover.notices import decode_notice, encode_notice
 from raftctl.kv.locks import DRILL_KEY, DRILL_TTL_MS
 from raftctl.kv.takeover_record import Pause, Record, encode_done
 from raftctl.raft.core import Core
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import LEADER, Decision, EligibilityChanged, Move, Proposed, Rejected, Resigned, View
 from raftctl.raft.messages import TAKEOVER, Instance
 from raftctl.util.instants import LONG_AGO, Instant, later
@@ -354,8 +353,7 @@ class LeaderRole:
         """Before the first record, return a voter that may lead and has not acknowledged this leader."""
         core = self._core
         for voter in () if self._record.index else sorted(core.configuration.voters):
-            is_witness = core.why_ineligible(voter) is IneligibleReason.WITNESS
-            if voter != self._own and not is_witness and core.last_ack(voter) is None:
+            if voter != self._own and not core.is_witness(voter) and core.last_ack(voter) is None:
                 return voter
         return ""
 

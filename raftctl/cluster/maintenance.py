@@ -24,7 +24,6 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Report
 from raftctl.kv.takeover_record import Pause, Record, decode, encode_pause
 from raftctl.raft.core import Core
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import LEADER, Proposed
 from raftctl.raft.messages import TAKEOVER, Instance
 from raftctl.util.error_codes import ErrorCode
@@ -199,7 +198,7 @@ class Pauses(NodeRequestHandler):
             return has_settled and not elsewhere
         if elsewhere:
             # The active host must lead again first. A witness is never promoted, so its resources move.
-            return self._core.why_ineligible(elsewhere) is IneligibleReason.WITNESS
+            return self._core.is_witness(elsewhere)
         # Do not resume while this node is stopping. It stops under the pause, so its resources keep running,
         # and the next leader would have to wait for this host.
         refusal = self._core.why_no_transfer(now, None)
@@ -240,6 +239,4 @@ class Pauses(NodeRequestHandler):
                 and record.is_managed != context.pause.is_on
             )
         # During a pause the active host soon leads again and responds itself, unless it is a witness.
-        return (
-            not context.pause.is_on or self._core.why_ineligible(record.instance) is IneligibleReason.WITNESS
-        )
+        return not context.pause.is_on or self._core.is_witness(record.instance)

@@ -22,7 +22,6 @@ from raftctl.cluster.records import decode_record, encode_record
 from raftctl.failover.carrier import STABLE_NS
 from raftctl.failover.causes import Cause, Reason
 from raftctl.raft.core import Core
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import LEADER, Decision
 from raftctl.raft.messages import Instance
 from raftctl.util.instants import LONG_AGO, Instant
@@ -176,7 +175,7 @@ class Reach:
         return found
 
     def _is_server(self, instance: Instance) -> bool:
-        return self._core.why_ineligible(instance) is not IneligibleReason.WITNESS
+        return not self._core.is_witness(instance)
 
     def _send(self, instance: Instance, frame: ReachFrame) -> None:
         if address := self._transport.address_of(instance):

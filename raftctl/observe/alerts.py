@@ -164,7 +164,7 @@ def _describe_move(status: StatusReply, name: str) -> str:
     if status.resources.state is State.RUNNING:
         has_moved = change and change.former not in (None, status.state.address)
         return f"resources {'moved to' if has_moved else 'started on'} {name}{cause}"
-    own = find_member(status.members, status.state.address)
+    own = status.own_row
     has_resources = own and own.report and own.report.has_resources
     return "" if has_resources else f"{name} is now the leader{cause}"
 

@@ -13,7 +13,6 @@ from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.model import Eligibility, State
 from raftctl.observe.report import MemberRow, StatusReply
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.storage.side_files import RestartRecord
 from raftctl.util import node_states
 
@@ -60,8 +59,7 @@ class RestartRecovery:
         problem = health_problem(status)
         if problem and self.before.was_healthy:
             return RecoveryObstacle(RecoveryStep.HEALTH, problem)
-        failure = next((first_failure(row) for row in status.members if row.address == state.address), "")
-        if failure:
+        if status.own_row and (failure := first_failure(status.own_row)):
             return RecoveryObstacle(RecoveryStep.NO_FAILURE, failure)
         if self.before.had_resources and not any(map(is_serving, status.members)):
             return RecoveryObstacle(RecoveryStep.RESOURCES)
@@ -87,11 +85,7 @@ def find_sole_host(own: set[str], status: StatusReply) -> MemberRow | None:
 
 def all_standbys_fail_check(own: set[str], members: Sequence[MemberRow]) -> bool:
     """Return True if a required check fails on each reachable standby outside `own`, and there is one."""
-    standbys = [
-        row.report
-        for row in members
-        if row.report and row.address not in own and row.ineligible is not IneligibleReason.WITNESS
-    ]
+    standbys = [row.report for row in members if row.report and row.address not in own and not row.is_witness]
     return bool(standbys) and all(
         each.check_state is Verdict.FAILING and each.resources.eligibility is Eligibility.UNHEALTHY
         for each in standbys

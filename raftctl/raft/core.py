@@ -382,6 +382,9 @@ class Core:
         is_hung = member == self._state.own and self._state.is_hung_standby
         return self._state.ranking.why_interim(member) or (IneligibleReason.UNHEALTHY if is_hung else None)
 
+    def is_witness(self, member: Instance) -> bool:
+        return self.why_ineligible(member) is IneligibleReason.WITNESS
+
     def is_stopping(self, member: Instance) -> bool:
         """Return True if the latest process of `member` has reported that it is shutting down."""
         return self._state.ranking.of(member).stopping

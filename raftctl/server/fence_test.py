@@ -11,7 +11,6 @@ from raftctl.cluster.node import Node
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import read_peer_report
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.server.config_requests import ask_supervisor
 from raftctl.server.inbox import PendingRequests
 from raftctl.server.node_handle import NodeHandle
@@ -26,7 +25,7 @@ def find_targets(node: Node) -> ipc.TestFence:
     servers: list[str] = []
     absent: list[str] = []  # this node is among them
     for member in node.core.configuration.members:
-        if node.core.why_ineligible(member.instance) is not IneligibleReason.WITNESS:
+        if not node.core.is_witness(member.instance):
             is_connected = node.peers.transport.address_of(member.instance)
             (servers if is_connected else absent).append(member.address)
     return ipc.TestFence(tuple(servers), tuple(absent))

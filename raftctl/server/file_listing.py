@@ -18,7 +18,6 @@ from raftctl.ipc import FileDigests
 from raftctl.observe.differences import FileListing, compare_files
 from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.observe.report import MemberRow, read_peer_report
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.server.inbox import PendingRequests
 from raftctl.server.peer_calls import REPORT_LIMIT, REPORT_TIMEOUT_S, fetch_reports
 from raftctl.util.errors import RaftctlError
@@ -78,7 +77,7 @@ def compare_servers(
         row
         for row in members
         # A release that reports no safeguards has no list either.
-        if row.report and row.report.safeguards and row.ineligible is not IneligibleReason.WITNESS
+        if row.report and row.report.safeguards and not row.is_witness
     ]
     if len(servers) < 2:
         return []

@@ -245,7 +245,7 @@ def _table(status: StatusReply, *, verbose: bool) -> list[str]:
     rows = [["", "NAME", "ADDRESS", "ROLE", "VERSION", "BEHIND", "CONTACT", "INDEX", "FLAGS"]]
     for member in status.members:
         contact = "this node" if member.address == status.state.address else _last_contact(member)
-        is_witness = member.is_voter and member.ineligible is IneligibleReason.WITNESS
+        is_witness = member.is_voter and member.is_witness
         role = "witness" if is_witness else member.role.value
         rows.append(
             [

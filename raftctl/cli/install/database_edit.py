@@ -11,23 +11,18 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.model import DATABASE, State
 from raftctl.observe.problems import join_names
 from raftctl.observe.report import MemberRow, StatusReply
-from raftctl.raft.ineligibility import IneligibleReason
 
 
 def _has_key(row: MemberRow) -> bool:
     return bool(row.report and row.report.configured and DATABASE in row.report.configured.services)
 
 
-def _own_row(status: StatusReply) -> MemberRow | None:
-    return next((row for row in status.members if row.address == status.state.address), None)
-
-
 def find_obstacle(status: StatusReply) -> str:
     """Return why the host of `status`, whose file has the key, must not restart yet; or ""."""
-    own = _own_row(status)
+    own = status.own_row
     if own is None or _has_key(own) or status.resources.state is not State.RUNNING:
         return ""
-    servers = (row for row in status.members if row != own and row.ineligible is not IneligibleReason.WITNESS)
+    servers = (row for row in status.members if row != own and not row.is_witness)
     names = join_names(row.name for row in servers if not _has_key(row))
     return names and (
         f'{own.name} runs the resources, so it must be the last server to get "replication"; first apply '
@@ -37,7 +32,7 @@ def find_obstacle(status: StatusReply) -> str:
 
 def describe(edited: NodeConfig, changes: PendingChanges, status: StatusReply) -> str:
     """Return what the operator must know before the restart, or ""."""
-    own = _own_row(status)
+    own = status.own_row
     is_edited = DATABASE in changes.restart and edited.priority
     if not is_edited or own is None or (edited.replication and _has_key(own)):
         return ""

@@ -40,8 +40,8 @@ def _is_in_unit(status: StatusReply, asked_s: float) -> bool:
     own = next((name for name in names if name.endswith((".service", ".socket", ".mount"))), "")
     if not own or own in units:
         return bool(own)
-    reports = (row.report for row in status.members if row.address == status.state.address)
-    leading_ms = next((report.state_ms for report in reports if report), 0)
+    row = status.own_row
+    leading_ms = row.report.state_ms if row and row.report else 0
     try:
         found = systemctl.query([own, *units])
         # systemd does not say who started a unit. If no timer did, it may be a hook that now waits for it.

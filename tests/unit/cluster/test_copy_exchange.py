@@ -9,7 +9,6 @@ import pytest
 from raftctl.cluster.copy_exchange import CopyExchange
 from raftctl.cluster.records import encode_record
 from raftctl.failover.model import Copies
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import Instant
 
@@ -22,7 +21,7 @@ RUNNING = Copies(checked=DB, running=DB)
 def make_exchange(own):
     core = SimpleNamespace(
         configuration=SimpleNamespace(find=lambda each: None if each == "stranger" else each),
-        why_ineligible={"witness": IneligibleReason.WITNESS}.get,
+        is_witness=lambda each: each == "witness",
         name=str,
     )
     peers = SimpleNamespace(reached={}, transport=SimpleNamespace(announce=lambda kind, body: None))

@@ -9,7 +9,6 @@ import pytest
 from raftctl.cluster.networks import Network
 from raftctl.cluster.reach import Reach
 from raftctl.raft.configuration import Member
-from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import LEADER
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import Instant
@@ -33,7 +32,7 @@ class Cluster:
         members = {name: Member(name, name, True) for name in names}
         core = SimpleNamespace(
             configuration=SimpleNamespace(members=tuple(members.values()), find=members.get),
-            why_ineligible={"w": IneligibleReason.WITNESS}.get,
+            is_witness=lambda each: each == "w",
             name=str,
             role=LEADER,
         )
