@@ -5,13 +5,15 @@ Their findings never affect who may lead. Mappings are by the name of a server.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from raftctl.config.schema import NodeConfig
 from raftctl.ipc import FileDigests
+from raftctl.observe.comparison import by_key, differ, if_different, list_groups
 from raftctl.observe.problems import Problem, ProblemCode, join_names
 from raftctl.observe.report import MemberReport
+from raftctl.util.fs import is_below
 
 # How many differing files `doctor` names, and how many unreadable ones for each host.
 NAMED_FILES = 20
@@ -43,24 +45,16 @@ def describe_safeguards(node: NodeConfig) -> dict[str, str]:
 
 def compare_safeguards(reports: Mapping[str, MemberReport]) -> Iterator[Problem]:
     """Yield a problem for each key that differs. A server that does not report a key is left out."""
-    by_key: dict[str, dict[str, str]] = {}
-    for name, report in reports.items():
-        for key, value in (report.safeguards or {}).items():
-            by_key.setdefault(key, {})[name] = value
-    for key, values in by_key.items():
-        if len(set(values.values())) > 1:
-            detail = "; ".join(f"{name} has {value}" for name, value in values.items())
-            yield Problem(ProblemCode.SAFEGUARDS_DIFFER, subject=key, detail=detail)
+    for key, values in by_key({name: report.safeguards or {} for name, report in reports.items()}).items():
+        yield from if_different(ProblemCode.SAFEGUARDS_DIFFER, values, key)
 
 
 def compare_paths(servers: Mapping[str, FileDigests]) -> Iterator[Problem]:
     """Yield the problems of `status` about the paths in "same"."""
     yield from _errors(servers)
-    digests = _under_common_key(servers)
-    for path in dict.fromkeys(path for by_path in digests.values() for path in by_path):
-        groups = _group({name: by_path[path] for name, by_path in digests.items() if path in by_path})
-        if len(groups) > 1:
-            yield Problem(ProblemCode.FILES_DIFFER, subject=path, detail=_versus(groups))
+    for path, digests in by_key(_under_common_key(servers)).items():
+        if differ(digests):
+            yield Problem(ProblemCode.FILES_DIFFER, subject=path, detail=list_groups(digests))
 
 
 def compare_files(listings: Mapping[str, FileListing]) -> Iterator[Problem]:
@@ -85,15 +79,15 @@ def _errors(servers: Mapping[str, FileDigests]) -> Iterator[Problem]:
 
 def _differing_files(servers: Mapping[str, FileDigests]) -> Iterator[Problem]:
     digests = _under_common_key(servers)
-    failed = {name: tuple(f"{path}/" for path in servers[name].errors) for name in digests}
     # A path begins with a slash, so it sorts before the files of the units.
     for path in sorted({path for by_path in digests.values() for path in by_path}):
-        groups = _group(
-            {name: digests[name].get(path, "") for name in digests if not f"{path}/".startswith(failed[name])}
-        )
-        if len(groups) > 1:
-            missing = groups.pop("", ())
-            details = [f"differs on {_versus(groups)}"] if len(groups) > 1 else []
+        found = {
+            name: digests[name].get(path, "") for name in digests if not is_below(path, servers[name].errors)
+        }
+        if differ(found):
+            present = {name: digest for name, digest in found.items() if digest}
+            missing = [name for name in found if name not in present]
+            details = [f"differs on {list_groups(present)}"] if differ(present) else []
             details += [f"missing on {join_names(missing)}"] if missing else []
             code = ProblemCode.FILE_DIFFERS if path.startswith("/") else ProblemCode.UNIT_FILE_DIFFERS
             yield Problem(code, subject=path, detail="; ".join(details))
@@ -113,11 +107,3 @@ def _under_common_key(servers: Mapping[str, FileDigests]) -> dict[str, dict[str,
         name: {path: dict(zip(files.keys, text.split())).get(key, "") for path, text in files.digests.items()}
         for name, files in signed.items()
     }
-
-
-def _group(digests: Mapping[str, str]) -> dict[str, Sequence[str]]:
-    return {each: [name for name in digests if digests[name] == each] for each in digests.values()}
-
-
-def _versus(groups: Mapping[str, Sequence[str]]) -> str:
-    return " vs. ".join(map(join_names, groups.values()))
