@@ -36,7 +36,7 @@ class FailedStarts:
         self._context = context
         self._tracker = StartTracker()
         self._files = Incidents(context.config.data_dir)
-        self._worker: Worker | None = None
+        self._worker = Worker("starts", _QUEUE_LIMIT)
 
     def observe(self, now: model.Now, event: model.Event, actions: Sequence[model.Action]) -> None:
         """Follow a step of the controller."""
@@ -50,15 +50,12 @@ class FailedStarts:
         self._submit(StartVerdict(MONITOR, cause))
 
     def close(self) -> None:
-        if self._worker:
-            self._worker.stop(_EXIT_WAIT_S)
+        self._worker.stop(_EXIT_WAIT_S)
 
     def _submit(self, verdict: StartVerdict) -> None:
         config = self._context.config
         names = [each.name for each in configured_resources(config)] + [MONITOR] * bool(config.monitors)
-        if self._worker is None:
-            self._worker = Worker("starts", _QUEUE_LIMIT)
-            self._worker.start()
+        self._worker.start()
         job = functools.partial(self._record, verdict, time.time(), names, verdict.name in config.services)
         if not self._worker.put(job):
             self._context.log.warning("cannot update the failed starts: the disk is not responding")

@@ -27,13 +27,11 @@ class AlertObserver:
         """`status(timeout_s)` returns the reply for an unprivileged client. Both must be thread-safe."""
         self._status = status
         self._send = send
-        self._worker: Worker | None = None  # started by the first poll
+        self._worker = Worker("alert", 1)  # started by the first poll
 
     def poll(self) -> None:
         """Send an observation soon. Waiting polls are coalesced. Main thread; does not block."""
-        if self._worker is None:
-            self._worker = Worker("alert", 1)
-            self._worker.start()
+        self._worker.start()
         self._worker.put(self._observe)
 
     def _observe(self) -> None:

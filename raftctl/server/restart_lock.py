@@ -32,7 +32,7 @@ class RestartLockReleaser:
         self._handlers = handlers
         self._incarnation = incarnation
         self._recovery: RestartRecovery | None = None
-        self._worker: Worker | None = None  # started when this node first holds the lock
+        self._worker = Worker("restart-lock", 1)  # started when this node first holds the lock
 
     def poll(self) -> None:
         """Check the lock soon, if this node holds it. Main thread; does not block."""
@@ -40,9 +40,7 @@ class RestartLockReleaser:
         holder, revision = latest.restart_lock or (b"", 0)
         if holder != self._handle.address.encode() or latest.stopping or not latest.leader_address:
             return
-        if self._worker is None:
-            self._worker = Worker("restart-lock", 1)
-            self._worker.start()
+        self._worker.start()
         self._worker.put(lambda: self._check(revision))
 
     def _check(self, revision: int) -> None:

@@ -117,7 +117,7 @@ def close_all(logs: Sequence[Logs], deadline_s: float = 2.0) -> None:
 class Worker:
     """A thread that runs possibly blocking functions from a bounded queue, in order.
 
-    Thread-safe. Only `flush` and `stop` block.
+    Only `flush` and `stop` block. One thread calls `start` and `stop`; the other methods are thread-safe.
     """
 
     def __init__(self, name: str, limit: int) -> None:
@@ -126,7 +126,9 @@ class Worker:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:
-        self._thread.start()
+        """Start the thread, unless that has been done."""
+        if self._thread.ident is None:
+            self._thread.start()
 
     def put(self, function: Callable[[], Any]) -> bool:
         """Queue `function`, or return False if the queue is full."""
@@ -148,7 +150,8 @@ class Worker:
     def stop(self, deadline_s: float) -> bool:
         """Stop the thread once the queue is empty. Return False if that takes over `deadline_s` seconds."""
         self._queue.put(None)
-        self._thread.join(deadline_s)
+        if self._thread.is_alive():
+            self._thread.join(deadline_s)
         return not self._thread.is_alive()
 
     def _run(self) -> None:

@@ -31,15 +31,12 @@ class KillRecorder:
     def __init__(self, context: NodeContext) -> None:
         self._log = context.log
         self._file = Incidents(context.config.data_dir)
-        self._worker: Worker | None = None
+        self._worker = Worker("kills", _QUEUE_LIMIT)
 
     def record(self, units: Sequence[str], reason: KillReason) -> None:
         self._log.error("killed %s: %s", ", ".join(units), reason.value)
-        if self._worker is None:
-            self._worker = Worker("kills", _QUEUE_LIMIT)
-            self._worker.start()
+        self._worker.start()
         self._worker.put(functools.partial(self._file.append_kills, units, reason.value, self._log))
 
     def close(self) -> None:
-        if self._worker:
-            self._worker.stop(_EXIT_WAIT_S)
+        self._worker.stop(_EXIT_WAIT_S)
