@@ -91,5 +91,8 @@ def check_defaults(site: Site) -> list[str]:
     for unit, status in managed.items():
         wrapper = f"{unit.partition('@')[0]}.service"
         if wrapper in set(status.part_of) - set(managed) and site.units.query([wrapper])[wrapper].is_down:
-            found.append(f"{wrapper} may run on every server; enable and start it then, so that reloads work")
+            found.append(
+                f"{wrapper} need not be disabled; once all hosts are upgraded, enable and start it, so that "
+                "reloads work"
+            )
     return [f"after the upgrade, {text}" for text in found]

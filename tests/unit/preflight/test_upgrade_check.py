@@ -66,7 +66,7 @@ def hooks(script, **follower):
         (LISTED, UnitStatus(bound=("side.service",)), [f"BindsTo={UNIT}"]),
         (LISTED, UnitStatus(cleanup=CleanupState.OK), ["ExecStopPost="]),
         (LISTED, UnitStatus(type="oneshot", remains_after_exit=True, has_stop_command=True), ["90 s"]),
-        (LISTED, UnitStatus(part_of=("db.service", "up.service")), ["db.service may run"]),
+        (LISTED, UnitStatus(part_of=("db.service", "up.service")), ["db.service need not"]),
     ],
 )
 def test_each_changed_default_that_applies_is_named_until_the_upgrade(check, keys, status, expected):
