@@ -26,6 +26,7 @@ PROGRAM = "/usr/local/bin/raftctl"
 CHECKOUT = (sys.executable, os.path.join(TOP, "raftctl.py"))
 CONFIG = {"clusterNodes": SERVERS, "witness": WITNESS, "vip": VIP, "services": [NGINX]}
 LIMIT_S = 180
+_SERVER_KEYS = ("vip", "services", "check", "monitor", "fence", "same")
 _PACKAGES = ("openssh-server", "sudo", "nginx", "curl")
 # Each answer names the host and the process, so a client notices even a restart that fails no request.
 _NGINX_CONF = """\
@@ -247,7 +248,12 @@ class Site:
         """Expect `hosts` to have the directory's file `name`, or else one with `text`."""
         text = (self.directory / name).read_text() if text is None else text
         for host, found in zip(hosts, self.on(hosts, f"cat {shlex.quote(ETC + name)}", quiet=True)):
-            expect(found == text.strip(), f"{host} has another {name}")
+            if name == "config.json" and host == json.loads(text).get("witness"):
+                keys = {key: value for key, value in json.loads(text).items() if key not in _SERVER_KEYS}
+                is_same = json.loads(found.partition("\n")[2]) == keys
+            else:
+                is_same = found == text.strip()
+            expect(is_same, f"{host} has another {name}")
 
     def expect_deployed(self, hosts=HOSTS):
         """Expect `hosts` to run with the directory's files, without leftovers. Return the leader."""

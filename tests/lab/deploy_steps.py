@@ -293,7 +293,7 @@ def files(site):
     for name in "alert.token", "fence.password", "redis.password", "lib/common", odd, "off.sh~":
         site.save(name, f"confidential {name}", 0o666)
     site.save("hosts/h2/fence.password", "confidential for h2")
-    site.install(alert="alert.sh", fence="off.sh")
+    site.install(alert="alert.sh", fence="off.sh 'confidential for the fence'")
     shared = {"config.json": "644", "secret": "600", "alert.sh": "700", "alert.token": "600"}
     private = dict.fromkeys(["fence.password", "redis.password", "lib/common", odd], "600")
     for host in HOSTS:
@@ -420,7 +420,7 @@ def operators(site):
         both = [site.start(), site.start(directory=second)]
         statuses = [each.finish().status for each in both]
         expect(set(statuses) <= {0, 1}, f"two operators at the same moment have got {statuses}")
-        expect(len(set(site.on(HOSTS, f"cat {ETC}config.json"))) == 1, "the hosts have different files")
+        site.expect_file("config.json", text=site.run(SERVERS[0], f"cat {ETC}config.json"))
 
 
 def foreign(site):

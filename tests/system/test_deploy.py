@@ -58,7 +58,8 @@ def test_a_first_installation_needs_only_the_configuration(hosts):
     modes = {path.name: path.stat().st_mode & 0o777 for path in hosts.etc(server).iterdir()}
     private = dict.fromkeys((".deployed", "secret", "h1.fence"), 0o600)
     assert modes == {"config.json": 0o644, "a $(b) 'c'.sh": 0o700, **private}
-    assert hosts.read_all()[witness] == {n: (hosts.site / n).read_bytes() for n in ("config.json", "secret")}
+    assert list(hosts.read_all()[witness]) == ["config.json", "secret"]
+    assert hosts.read_all()[witness]["secret"] == (hosts.site / "secret").read_bytes()
     assert all(line.endswith(" sh") for line in (hosts.top / "ssh.log").read_text().splitlines())
 
     # A second operator has no secret, and a new one would lock the members out.
@@ -67,6 +68,18 @@ def test_a_first_installation_needs_only_the_configuration(hosts):
     assert (hosts.site / "secret").read_bytes() == hosts.read_all()[server]["secret"]
     write_secret(hosts.site / "secret", KEY_B)
     refuse(hosts, "--overwrite", status=USAGE, says="would lock out")
+
+
+def test_adopting_a_witness_takes_the_passwords_of_the_servers_away(hosts):
+    server, _, witness = hosts.names
+    hosts.configure(fence={"run": "true PASSWORD", "required": True})
+    original = (hosts.site / "config.json").read_text()
+    write(hosts.etc(witness) / "config.json", original + "// edited by hand")
+    refuse(hosts, status=NO, says=f"{witness}: /etc/raftctl/config.json differs")
+    write(hosts.etc(witness) / "config.json", original)
+    assert "no problems" in hosts.deploy()
+    assert hosts.read_all()[server]["config.json"] == original.encode()
+    assert b"PASSWORD" not in hosts.read_all()[witness]["config.json"]
 
 
 def test_the_data_of_another_cluster_is_refused(hosts):

@@ -230,7 +230,15 @@ class _Deployment:
     def _deploy(self, facts: AllFacts, secret: bytes) -> None:
         site = self._site
         extra = {site.secret_name: SiteFile(secret)} if secret else {}
-        stages = {h: Stage(site.addresses[h], site.digest, {**site.files[h], **extra}) for h in facts}
+        stages = {
+            host: Stage(
+                site.addresses[host],
+                site.digest,
+                {**site.files[host], **extra},
+                has_original=each.config == site.witnesses.get(host),
+            )
+            for host, each in facts.items()
+        }
         with _adding(_REPEAT if self._has_steps else _UNCHANGED):
             steps = plan.plan_deployment(facts, self._check(stages), site.digest)
             plan.check_quorum(facts, steps)

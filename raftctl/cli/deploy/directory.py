@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import fnmatch
 import hashlib
+import json
 import os
 import re
 from typing import NamedTuple
 
 from raftctl.cli.deploy.messages import CONFIG, SiteFile
-from raftctl.config import locate, own_address
+from raftctl.config import locate, own_address, schema
 from raftctl.config.json_file import read_object, read_regular
 from raftctl.config.loader import load_elsewhere
-from raftctl.config.schema import NodeConfig
+from raftctl.config.schema import NodeConfig, OnWitness
 from raftctl.config.spelling import fold
-from raftctl.util.errors import UsageError
+from raftctl.util.errors import UsageError, not_none
 from raftctl.util.fs import reason
 
 ETC = os.path.dirname(locate.DEFAULT_CONFIG)
@@ -22,15 +23,17 @@ _HOSTS = "hosts/"
 _IGNORED = (".*", "*~", "#*#", "*.swp", "*.bak", "*.orig", "*.rej", "__pycache__")
 _FILE_LIMIT = 200
 _SIZE_LIMIT = 16 << 20
+_WITNESS_NOTE = "// A witness's file from raftctl deploy. It lacks the servers' keys, so do not copy it.\n"
 
 
 class SiteDirectory(NamedTuple):
-    """`addresses` and `files` are by host. The secret is in neither `files` nor `digest`."""
+    """The mappings are by host. The secret is in neither `files` nor `digest`."""
 
     path: str
     digest: str
     addresses: dict[str, str]
     files: dict[str, dict[str, SiteFile]]
+    witnesses: dict[str, bytes]  # the config.json from which a witness's own was derived
     secret_name: str  # "" if the configuration keeps its secret elsewhere
     needs_secret: bool
 
@@ -62,11 +65,13 @@ def read_directory(path: str) -> SiteDirectory:
             raise UsageError(f"{os.path.join(path, name)} is not in the directory of a host that is listed")
         if name.startswith(_HOSTS) and own == secret_name:
             raise UsageError(f"{os.path.join(path, name)}: all hosts need the same secret; remove this one")
+    chosen = {host: _choose_files(path, found, host) for host in addresses}
     return SiteDirectory(
         path,
         hashlib.sha256(ascii(sorted(found.items())).encode()).hexdigest(),
         addresses,
-        {host: _choose_files(path, found, host) for host in addresses},
+        {host: files for host, (files, _) in chosen.items()},
+        {host: original for host, (_, original) in chosen.items() if original},
         secret_name,
         needs_secret=bool(secret_name) and ("secretfile" in keys or not keys.get("insecure")),
     )
@@ -97,7 +102,8 @@ def _is_ignored(name: str) -> bool:
     return any(fnmatch.fnmatchcase(name, pattern) for pattern in _IGNORED)
 
 
-def _choose_files(top: str, found: dict[str, SiteFile], host: str) -> dict[str, SiteFile]:
+def _choose_files(top: str, found: dict[str, SiteFile], host: str) -> tuple[dict[str, SiteFile], bytes]:
+    """Return the files of `host` and, if it is a witness, its config.json as the operator wrote it."""
     prefix = f"{_HOSTS}{host}/"
     prefix = next((name[: len(prefix)] for name in found if name.lower().startswith(prefix)), prefix)
     own = {name.removeprefix(prefix): file for name, file in found.items() if name.startswith(prefix)}
@@ -105,8 +111,26 @@ def _choose_files(top: str, found: dict[str, SiteFile], host: str) -> dict[str, 
     config = os.path.join(top, prefix if CONFIG in own else "", CONFIG)
     node = load_elsewhere(config, own_address.assume(host)).nodes[0]
     if node.priority:
-        return files
-    return {name: files[name] for name in (CONFIG, *own, *_find_named(node, files))}
+        return files, b""
+    needed = {name: files[name] for name in (*own, *_find_named(node, files))}
+    return {**needed, CONFIG: SiteFile(_reduce_config(config, node))}, files[CONFIG].content
+
+
+def _reduce_config(path: str, witness: NodeConfig) -> bytes:
+    """Return the file without comments, and without what `witness` ignores. Either may hold a password."""
+    kept = {}
+    for name, value in read_object(path).items():
+        key = not_none(schema.find(name))
+        if key.name == "events":
+            kept[name] = {
+                e: hook for e, hook in value.items() if schema.event_named(e) in dict(witness.events)
+            }
+        elif key.name == "fence" and witness.fence_is_required:
+            # A witness heeds "required". Release 1 would take "manual" for an optional fence's script.
+            kept[name] = {"run": "false", "required": True}
+        elif key.on_witness is OnWitness.KEPT:
+            kept[name] = value
+    return f"{_WITNESS_NOTE}{json.dumps(kept, indent=2)}\n".encode()
 
 
 def _find_named(witness: NodeConfig, files: dict[str, SiteFile]) -> list[str]:

@@ -66,6 +66,8 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
     program = host_state.find_program()
     status = host_state.ask_status()
     change = _compare_files(files, record, secret_name)
+    if request.has_original:
+        change = change._replace(conflicts=tuple(name for name in change.conflicts if name != CONFIG))
     installs = bool(program.path) and not is_rollback and not _is_this_program(program.path)
     is_stale = status is not None and (record.is_program_new or status.state.version != program.version)
     change = change._replace(

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from raftctl import actions, client, ipc
 from raftctl.cli.deploy import bootstrap
 from raftctl.cli.deploy.directory import ETC
-from raftctl.cli.deploy.messages import HostSurvey, SiteFile
+from raftctl.cli.deploy.messages import CONFIG, HostSurvey, SiteFile
 from raftctl.cli.install import rolling_restart
 from raftctl.cli.install.svcinstall import PACKAGED_PROGRAM
 from raftctl.config import installed_unit
@@ -165,6 +165,7 @@ def is_active(status: StatusReply) -> bool:
 def survey(address: str, secret_name: str) -> HostSurvey:
     record = read_record()
     secret = read_file(secret_name) if secret_name else None
+    config = read_file(CONFIG)
     # A host may have data of an earlier installation, and nothing else.
     data_dir = next(iter(_find_data_dirs()), os.path.join(SYSTEM_DATA, str(parse(address).port)))
     identity = read_identity(SYSTEM, data_dir)
@@ -175,6 +176,7 @@ def survey(address: str, secret_name: str) -> HostSurvey:
         deployment=record.deployment,
         base=record.base if record.was_installed else None,
         is_open=record.is_open,
+        config=config.content if config else b"",
     )
     status = ask_status()
     if status is None:

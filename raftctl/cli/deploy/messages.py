@@ -38,6 +38,7 @@ class HostSurvey(NamedTuple):
     deployment: str = ""  # the digest of the directory that was deployed last
     base: Optional[str] = None  # the one that a rollback would restore; None if there are no such files
     is_open: bool = False  # that deployment has not finished
+    config: bytes = b""
 
 
 class Stage(NamedTuple):
@@ -46,6 +47,7 @@ class Stage(NamedTuple):
     address: str
     deployment: str
     files: Optional[dict[str, SiteFile]]
+    has_original: bool = False  # this witness has the very config.json from which the new one was derived
 
 
 class HostChange(NamedTuple):

@@ -8,6 +8,8 @@ import pytest
 
 from raftctl.cli.deploy.directory import read_directory
 from raftctl.cli.deploy.messages import SiteFile
+from raftctl.config import own_address
+from raftctl.config.loader import load_elsewhere
 from raftctl.util.errors import UsageError
 
 CONFIG = {"clusterNodes": ["h1", "h2:8090"], "witness": "h3"}
@@ -63,6 +65,27 @@ def test_a_witness_gets_only_what_its_alert_needs(read, role):
     site = read(files, alert="sh /etc/raftctl/alert.sh", fence="off.sh", events={"leader": "up.sh"}, **role)
     assert sorted(site.files["h3"]) == ["alert.sh", "config.json", "hook.token"]
     assert len(site.files["h1"]) == len(files) + 1
+
+
+@pytest.mark.parametrize("fence", ["off PASSWORD", {"run": "off PASSWORD", "required": True}, "manual"])
+def test_a_witness_gets_the_same_settings_without_the_servers_commands(read, tmp_path, fence):
+    keys = {
+        **dict.fromkeys(("check", "Monitor", "replication"), "run PASSWORD"),
+        "events": {"Leader": "up PASSWORD", "follower": "down PASSWORD", "state change": "note"},
+        "fence": fence,
+        "alert": "mail",
+        "takeover delay": "4 s",
+    }
+    text = json.dumps({**CONFIG, **keys}) + '\n// "fence": "old PASSWORD"'
+    site = read({"config.json": text})
+    assert site.files["h1"]["config.json"].content == site.witnesses["h3"] == text.encode()
+    reduced = site.files["h3"]["config.json"].content
+    assert b"PASSWORD" not in reduced
+
+    path = tmp_path / "config.json"
+    before = load_elsewhere(str(path), own_address.assume("h3"))
+    path.write_bytes(reduced)
+    assert load_elsewhere(str(path), own_address.assume("h3")) == before
 
 
 def test_the_digest_follows_every_file_but_the_secret(read):
