@@ -111,6 +111,21 @@ def test_an_outdated_directory_does_not_take_replication_away(hosts):
     refuse(hosts, status=NO, says='no longer has "replication"')
 
 
+def test_an_outdated_directory_does_not_undo_another_operators_change(hosts, monkeypatch):
+    def edit_as(operator, **keys):
+        monkeypatch.setenv("SUDO_USER", operator)
+        hosts.configure(**keys)
+
+    edit_as("bob")
+    hosts.deploy()
+    edit_as("ann", logLevel="debug")
+    hosts.deploy()
+    edit_as("bob", logLevel=None, alert="true")
+    refuse(hosts, status=NO, says='change to "logLevel"; ann@')
+    hosts.deploy("--rollback")
+    hosts.deploy()
+
+
 def test_a_directory_without_run_bits_leaves_scripts_executable(hosts):
     server = hosts.names[0]
     write(hosts.etc(server) / "stop", "exit 0\n", 0o755)

@@ -12,7 +12,7 @@ from typing import Callable, TypeVar
 
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
-from raftctl.cli.deploy import plan
+from raftctl.cli.deploy import plan, reverts
 from raftctl.cli.deploy.directory import SiteDirectory, read_directory
 from raftctl.cli.deploy.messages import (
     AgentRequest,
@@ -235,6 +235,7 @@ class _Deployment:
                 site.addresses[host],
                 site.digest,
                 {**site.files[host], **extra},
+                reverts.name_operator(),
                 has_original=each.config == site.witnesses.get(host),
             )
             for host, each in facts.items()

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from raftctl import actions
-from raftctl.cli.deploy import bootstrap, host_state
+from raftctl.cli.deploy import bootstrap, host_state, reverts
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.host_state import HostProgram
 from raftctl.cli.deploy.messages import CONFIG, HostChange, SiteFile, Stage
@@ -21,6 +21,7 @@ from raftctl.cli.install import added_hazards, apply, svcinstall
 from raftctl.cli.install.systemd_host import BOOTED, SystemdHost, call_systemctl
 from raftctl.cli.install.unit_file import Overrides
 from raftctl.config import installed_unit
+from raftctl.config.json_file import read_object
 from raftctl.config.loader import load
 from raftctl.config.locate import DEFAULT_CONFIG
 from raftctl.config.pending import AddedItems, PendingChanges
@@ -54,6 +55,7 @@ class StagedFiles(NamedTuple):
     change: HostChange
     added_units: tuple[str, ...]
     edited_probes: tuple[str, ...]  # "check" or "monitor", if a script of theirs is replaced
+    parts: reverts.DeployedParts
 
 
 def stage(request: Stage, secret_name: str) -> StagedFiles:
@@ -91,6 +93,10 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
             raise UsageError(f"ssh has reached {loaded.nodes[0].name} instead; check its configuration")
         if unit:
             loaded, _ = svcinstall.render_again(SYSTEMD, loaded, unit)
+        keys = read_object(os.path.join(_STAGED, CONFIG))
+        parts = reverts.DeployedParts(request.operator, reverts.digest_parts(files, keys, secret_name))
+        if not is_rollback and (reverted := reverts.find_reverted(record.history, parts)):
+            change = change._replace(reverts=tuple(reverted), last_operator=record.history[-1].operator)
         edit = _compare_settings(installed, loaded, unit)
         pending = _ask_pending(status)
         applies = bool(change.writes) or (record.is_open and not is_rollback) or pending != PendingChanges()
@@ -117,7 +123,9 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         ran_before=before if is_rollback else tuple(dict.fromkeys((*before, *find_running(added)))),
     )
     probes = [] if is_rollback else list(dict.fromkeys(probes))
-    return StagedFiles(request.deployment, files, secret_name, loaded, program, change, added, tuple(probes))
+    return StagedFiles(
+        request.deployment, files, secret_name, loaded, program, change, added, tuple(probes), parts
+    )
 
 
 def find_running(units: Sequence[str]) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ from raftctl import actions, client, ipc
 from raftctl.cli.deploy import bootstrap
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.messages import CONFIG, HostSurvey, SiteFile
+from raftctl.cli.deploy.reverts import DeployedParts
 from raftctl.cli.install import rolling_restart
 from raftctl.cli.install.svcinstall import PACKAGED_PROGRAM
 from raftctl.config import installed_unit
@@ -45,6 +46,7 @@ class DeployRecord(NamedTuple):
         tuple[str, ...], ...
     ] = ()  # (name, digest); a name occurs twice while it is being replaced
     is_program_new: bool = False  # the daemon has yet to restart with it
+    history: tuple[DeployedParts, ...] = ()  # ends with `deployment`
     # The rest describes the host before `deployment`.
     base: str = ""
     was_installed: bool = False
@@ -53,6 +55,10 @@ class DeployRecord(NamedTuple):
     added_units: tuple[str, ...] = ()
     running_units: tuple[str, ...] = ()
     enabled_units: tuple[str, ...] = ()
+
+    def without_previous(self) -> DeployRecord:
+        """Return the record of a finished deployment that cannot be rolled back."""
+        return DeployRecord(self.deployment, False, self.written, self.is_program_new, self.history)
 
 
 def read_record() -> DeployRecord:

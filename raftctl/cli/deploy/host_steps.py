@@ -20,8 +20,9 @@ from raftctl import actions
 from raftctl.cli.deploy import bootstrap, host_state
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.host_check import SYSTEMD, StagedFiles, find_running
-from raftctl.cli.deploy.host_state import DeployRecord, ask_status, entry_of, read_record, write_record
+from raftctl.cli.deploy.host_state import ask_status, entry_of, read_record, write_record
 from raftctl.cli.deploy.messages import CONFIG, SiteFile, StepKind
+from raftctl.cli.deploy.reverts import HISTORY_LIMIT
 from raftctl.cli.install import dropin_files, pyz, rolling_restart
 from raftctl.cli.install.systemd_host import remove_file, run_systemctl, write_file
 from raftctl.cli.install.unit_file import Overrides
@@ -127,10 +128,9 @@ class StepRunner:
         names = {*staged.files, *staged.change.removes} - {staged.secret_name}
         if record.is_open:
             names -= {*record.previous, *(name for name, _ in record.written)}
+            record = record._replace(history=record.history[:-1])
         else:
-            record = DeployRecord(
-                written=record.written,
-                is_program_new=record.is_program_new,
+            record = record.without_previous()._replace(
                 base=record.deployment,
                 was_installed=bool(installed_unit.find_unit(DEFAULT_CONFIG)[1]),
             )
@@ -146,6 +146,7 @@ class StepRunner:
             record._replace(
                 deployment=staged.deployment,
                 is_open=True,
+                history=(*record.history, staged.parts)[-HISTORY_LIMIT:],
                 written=tuple(dict.fromkeys((*record.written, *adopted))),
                 previous={**record.previous, **found},
                 overwritten=(*record.overwritten, *staged.change.conflicts),
@@ -189,7 +190,7 @@ class StepRunner:
         program = self._staged.program
         record = read_record()
         if not record.is_open:  # only the program changes, and a rollback must not undo an earlier edit
-            record = DeployRecord(record.deployment, written=record.written)
+            record = record.without_previous()
         write_record(record._replace(is_program_new=True))
         with open(not_none(single_file()), "rb") as file, zipfile.ZipFile(file) as archive:
             name = "raftctl/version.pyc"
@@ -310,7 +311,7 @@ class StepRunner:
             if record.enabled_units:
                 run_systemctl(SYSTEMD, ["enable", "--", *record.enabled_units])
             removed += record.overwritten
-            record = DeployRecord(record.base, written=record.written, is_program_new=record.is_program_new)
+            record = record.without_previous()._replace(deployment=record.base, history=record.history[:-1])
         write_record(
             record._replace(is_open=False, written=tuple(e for e in record.written if e[0] not in removed))
         )

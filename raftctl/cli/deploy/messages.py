@@ -47,6 +47,7 @@ class Stage(NamedTuple):
     address: str
     deployment: str
     files: Optional[dict[str, SiteFile]]
+    operator: str = ""
     has_original: bool = False  # this witness has the very config.json from which the new one was derived
 
 
@@ -57,6 +58,8 @@ class HostChange(NamedTuple):
     removes: tuple[str, ...] = ()
     conflicts: tuple[str, ...] = ()  # those of `writes` whose content on the host is not from a deployment
     drops: tuple[str, ...] = ()  # the active host's units, or its database, that config.json no longer has
+    reverts: tuple[str, ...] = ()  # the keys and files in which another operator's change would be undone
+    last_operator: str = ""
     version: str = ""  # of the installed program
     is_foreign: bool = False  # the program is a package's, or is not a single file
     installs: bool = False  # the program would be written

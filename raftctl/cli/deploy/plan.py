@@ -93,6 +93,11 @@ def find_overwritten(changes: AllChanges) -> Iterator[str]:
     for host, change in changes.items():
         for name in change.conflicts:
             yield f"{host}: /etc/raftctl/{name} differs, and was not written by deploy"
+        if change.reverts:
+            yield (
+                f"{host}: the directory may be outdated, because it undoes another operator's change to "
+                f"{', '.join(change.reverts)}; {change.last_operator} has deployed last"
+            )
         if change.installs and _rank(change.version) > _rank(__version__):
             yield f"{host}: raftctl {change.version} is installed, which is newer than {__version__}"
         for name in change.drops:
