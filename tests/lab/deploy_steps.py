@@ -35,13 +35,17 @@ def _expect_voters(site, hosts):
 
 
 def first(site):
-    """A checkout installs three hosts as root, after a dry run and a refused VIP. nginx keeps running."""
+    """A checkout installs three hosts as root, after a dry run and refused VIPs. nginx keeps running."""
     site.run("h2", "systemctl enable -q --now nginx")
     process = site.run("h2", "cat /run/nginx.pid")
     site.refuse("--dry-run", status=0, says=[f"{host}: would" for host in HOSTS])
     expect(os.listdir(site.directory) == ["config.json"], "the dry run has changed the directory")
     site.configure(vip="10.77.0.100")
     site.refuse(status=2, says=["10.77.0.100", "nothing was changed"])
+    site.configure(vip="10.78.0.50")
+    site.refuse(status=2, says=["10.78.0.50 is not in a local subnet", "nothing was changed"])
+    site.configure(vip={"address": "10.78.0.50", "dev": "eth0"})
+    site.refuse("--dry-run", status=0, says=["would start"])
     site.configure(vip=VIP)
     site.deploy(says=["h2 leads", "no problems"])
     expect(site.run("h2", "cat /run/nginx.pid") == process, "nginx was restarted")

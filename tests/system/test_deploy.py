@@ -82,6 +82,11 @@ def test_adopting_a_witness_takes_the_passwords_of_the_servers_away(hosts):
     assert b"PASSWORD" not in hosts.read_all()[witness]["config.json"]
 
 
+def test_a_vip_outside_the_servers_subnets_is_refused(hosts):
+    hosts.configure(vip="203.0.113.50")
+    refuse(hosts, status=USAGE, says="203.0.113.50 is not in a local subnet")
+
+
 def test_the_data_of_another_cluster_is_refused(hosts):
     first, second, third = hosts.names
     hosts.deploy()

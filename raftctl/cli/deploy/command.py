@@ -220,6 +220,7 @@ class _Deployment:
         changes = _on_all(stages, lambda host: self._call(host, request=stages[host], reply=HostChange))
         for host, change in changes.items():
             _show(host, _describe(change))
+        plan.check_vips(changes, [host for host in self._site.addresses if host not in self._site.witnesses])
         overwritten = [] if self._options.overwrite else list(plan.find_overwritten(changes))
         for line in overwritten:
             output.report(line)

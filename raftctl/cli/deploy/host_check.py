@@ -112,6 +112,7 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         if applies or change.removes or change.upgrades or not status:
             _check(staged, loaded, edit, change, status)
             _check_program(program)
+            change = change._replace(vip_problem=_find_vip_problem(installed, loaded))
     additions = [each.additions or AddedItems() for each in (edit, pending)]
     added = tuple(dict.fromkeys(unit for each in additions for unit in each.units))
     paths = {os.path.join(ETC, name) for name in change.writes}
@@ -148,6 +149,14 @@ def _find_dropped(installed: Config, loaded: Config) -> tuple[str, ...]:
     dropped = [unit for unit in installed.nodes[0].services if unit not in node.services]
     dropped += ['"replication"'] * (_has_database(installed) and not node.replication)
     return tuple(dropped) if node.priority else ()
+
+
+def _find_vip_problem(installed: Config | None, loaded: Config) -> str:
+    known = installed.nodes[0].virtual_addresses if installed else ()
+    new = AddedItems(vips=tuple(vip.address for vip in loaded.nodes[0].virtual_addresses if vip not in known))
+    service = svcinstall.plan_service(loaded, SYSTEMD)
+    found = rules.examine(service, loaded.nodes, {DefectKind.VIP_UNUSABLE}, only=new)
+    return found[0].text if found else ""
 
 
 def _has_database(loaded: Config | None) -> bool:

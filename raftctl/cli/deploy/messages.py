@@ -60,6 +60,7 @@ class HostChange(NamedTuple):
     drops: tuple[str, ...] = ()  # the active host's units, or its database, that config.json no longer has
     reverts: tuple[str, ...] = ()  # the keys and files in which another operator's change would be undone
     last_operator: str = ""
+    vip_problem: str = ""  # why this server could not hold a VIP that is new to it
     version: str = ""  # of the installed program
     is_foreign: bool = False  # the program is a package's, or is not a single file
     installs: bool = False  # the program would be written

@@ -105,6 +105,12 @@ def find_overwritten(changes: AllChanges) -> Iterator[str]:
             yield f"{host}: config.json no longer has {name}, so that service would stop{hint}"
 
 
+def check_vips(changes: AllChanges, servers: Sequence[str]) -> None:
+    """Raise `UsageError` if a new VIP would leave none of `servers` able to lead. A skipped one may be."""
+    if servers and all(host in changes and changes[host].vip_problem for host in servers):
+        raise UsageError(f"no server can hold the VIP; on {servers[0]}: {changes[servers[0]].vip_problem}")
+
+
 def _rank(version: str) -> tuple[list[int], bool]:
     return [int(number) for number in re.findall(r"\d+", version)[:3]], "dev" not in version
 

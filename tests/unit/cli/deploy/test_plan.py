@@ -184,6 +184,14 @@ def test_only_overwrite_drops_a_service():
     assert "nginx.service" in line and "--rollback" in line
 
 
+def test_a_vip_is_refused_only_if_every_server_is_known_to_be_unable_to_hold_it():
+    unable = HostChange(vip_problem="not in a local subnet")
+    plan.check_vips({"h1": unable, "h2": HostChange()}, ["h1", "h2"])
+    plan.check_vips({"h1": unable}, ["h1", "h2"])
+    with pytest.raises(UsageError, match="not in a local subnet"):
+        plan.check_vips({"h1": unable, "h2": unable, "h3": HostChange()}, ["h1", "h2"])
+
+
 def test_a_rollback_leaves_out_a_host_that_has_missed_the_deployment():
     missed = MEMBER._replace(deployment="older", base="oldest")
     assert plan.choose_rollback(cluster(h1=missed)) == ["h2", "h3"]
