@@ -54,7 +54,8 @@ def test_a_first_installation_needs_only_the_configuration(hosts):
     assert not (hosts.site / "secret").exists() and not hosts.etc(server).exists()
     assert not os.listdir(hosts.top / server / "usr/local/bin")
 
-    assert "3 of 3 voters, no problems" in hosts.deploy()
+    text = hosts.deploy()
+    assert "saved a new secret" in text and "3 of 3 voters, no problems" in text
     modes = {path.name: path.stat().st_mode & 0o777 for path in hosts.etc(server).iterdir()}
     private = dict.fromkeys((".deployed", "secret", "h1.fence"), 0o600)
     assert modes == {"config.json": 0o644, "a $(b) 'c'.sh": 0o700, **private}
@@ -64,7 +65,8 @@ def test_a_first_installation_needs_only_the_configuration(hosts):
 
     # A second operator has no secret, and a new one would lock the members out.
     (hosts.site / "secret").unlink()
-    assert "nothing to deploy" in hosts.deploy()
+    text = hosts.deploy()
+    assert "saved the cluster's secret" in text and "nothing to deploy" in text
     assert (hosts.site / "secret").read_bytes() == hosts.read_all()[server]["secret"]
     write_secret(hosts.site / "secret", KEY_B)
     refuse(hosts, "--overwrite", status=USAGE, says="would lock out")
@@ -149,6 +151,15 @@ def test_a_rollback_after_an_upgrade_does_not_undo_an_earlier_edit(hosts):
             program.writestr("raftctl/of_another_release.py", "")
     assert "install raftctl" in hosts.deploy()
     refuse(hosts, "--rollback", status=NO, says="raftctl help upgrade")
+
+
+def test_a_rollback_after_a_rotation_undoes_only_an_edit_that_came_with_it(hosts):
+    hosts.deploy()
+    hosts.configure(logLevel="debug")
+    hosts.deploy("--rotate-secret")
+    assert "would apply the change" in hosts.deploy("--rollback", "--dry-run")
+    hosts.deploy("--rotate-secret")
+    refuse(hosts, "--rollback", status=NO, says="no deployment to roll back")
 
 
 def test_a_failure_on_one_host_changes_none(hosts):

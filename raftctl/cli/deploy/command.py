@@ -118,7 +118,8 @@ class _Deployment:
         self._sessions = sessions
         self._skipped = skipped
         self._has_steps = False
-        self._unsaved: dict[str, bytes] = {}  # secrets to write to the directory before the first step
+        # Path → the description and content of a secret to write to the directory before the first step.
+        self._unsaved: dict[str, tuple[str, bytes]] = {}
 
     def run(self) -> None:
         with _adding(_UNCHANGED):
@@ -134,6 +135,9 @@ class _Deployment:
             output.report(f"a rollback leaves the edit in {self._site.path}; undo it before the next deploy")
         else:
             self._deploy(facts, secrets[0])
+            if secrets[1:]:
+                with _adding(_REPEAT):
+                    self._perform(plan.plan_forgetting(facts, self._site.digest))
             self._rotate(secrets[1:])
         if not self._has_steps:
             output.report("nothing to deploy")
@@ -176,7 +180,7 @@ class _Deployment:
         if self._site.secret_name and os.path.lexists(path):
             content = read_regular(path, SIZE_LIMIT)
         elif self._site.needs_secret:
-            content = self._unsaved[path] = self._find_secret(facts)
+            _, content = self._unsaved[path] = self._find_secret(facts)
         elif rotates:
             raise UsageError(f"{self._site.path} has no secret to rotate; see: raftctl help rotate")
         else:
@@ -188,9 +192,11 @@ class _Deployment:
         if rotates:
             if self._skipped or len(keys) > 1:
                 raise UsageError(f"a rotation needs all hosts, and exactly one key in {path}")
-            if not os.path.exists(next_path):
-                self._unsaved[next_path] = keygen.generate().pem
-            new = plan.read_keys(self._unsaved.get(next_path) or read_regular(next_path, SIZE_LIMIT))
+            if os.path.exists(next_path):
+                new = plan.read_keys(read_regular(next_path, SIZE_LIMIT))
+            else:
+                new = (keygen.generate(),)
+                self._unsaved[next_path] = "the new key", new[0].pem
             if not new:
                 raise UsageError(f"{next_path} is damaged; to finish by hand, see: raftctl help rotate")
             stages = plan.plan_rotation(facts, keys[0], new[0])
@@ -203,18 +209,18 @@ class _Deployment:
             )
         return contents
 
-    def _find_secret(self, facts: AllFacts) -> bytes:
-        """Return the secret that most hosts have, or a new one if there cannot be a cluster yet."""
+    def _find_secret(self, facts: AllFacts) -> tuple[str, bytes]:
+        """Describe and return the secret that most hosts have, or a new one if there cannot be a cluster."""
         members = [each for each in facts.values() if each.cluster_id]
         held = [each.secret for each in members or facts.values() if plan.read_keys(each.secret)]
         if held:
-            return max(held, key=held.count)
+            return "the cluster's secret", max(held, key=held.count)
         if members or self._skipped:
             raise UsageError(
                 f"{self._site.secret_path} is missing, and a cluster may exist that a new secret would lock "
                 "out; copy a member's secret there, or see: raftctl help secret"
             )
-        return keygen.generate().pem
+        return "a new secret", keygen.generate().pem
 
     def _check(self, stages: dict[str, Stage]) -> AllChanges:
         changes = _on_all(stages, lambda host: self._call(host, request=stages[host], reply=HostChange))
@@ -294,11 +300,10 @@ class _Deployment:
             output.report(f"{self._site.secret_path} has the new key")
 
     def _save_secrets(self) -> None:
-        for path, content in self._unsaved.items():
+        for path, (what, content) in self._unsaved.items():
             if not self._options.dry_run:
                 output.write_file(path, content)
             verb = "would save" if self._options.dry_run else "saved"
-            what = "the cluster's secret" if path == self._site.secret_path else "the new key"
             output.report(f"{verb} {what} as {path}; keep it private, and out of git")
         self._unsaved.clear()
 

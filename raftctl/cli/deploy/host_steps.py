@@ -111,6 +111,7 @@ class StepRunner:
             StepKind.MOVE: lambda: self._move(target),
             StepKind.REVIVE: self._revive,
             StepKind.FINISH: self._finish,
+            StepKind.FORGET: lambda: write_record(read_record().without_previous()),
         }
         steps.get(kind, self._update)()
 

@@ -84,6 +84,7 @@ class StepKind(enum.Enum):
     MOVE = "would move the resources away", "moving the resources away"
     REVIVE = "would start the units that ran before", "starting the units that ran before"
     FINISH = "", "finishing"
+    FORGET = "", ""  # the previous files
 
 
 class Perform(NamedTuple):

@@ -88,6 +88,12 @@ def plan_rotation(facts: AllFacts, old: Secret, new: Secret) -> list[Keys]:
     return stages[max((stages.index(keys) for keys in held if keys in stages), default=0) :]
 
 
+def plan_forgetting(facts: AllFacts, deployment: str) -> list[DeployStep]:
+    """Return the step that keeps a rollback after a mere rotation from undoing the edit before that."""
+    has_edit = any(each.deployment != deployment or each.is_open for each in facts.values())
+    return [] if has_edit else [DeployStep(StepKind.FORGET, tuple(facts))]
+
+
 def find_overwritten(changes: AllChanges) -> Iterator[str]:
     """Yield what only --overwrite may replace."""
     for host, change in changes.items():
@@ -187,7 +193,10 @@ def choose_rollback(facts: AllFacts) -> list[str]:
     latest = Counter((each.deployment, each.base) for each in restorable if each.is_open)
     latest = latest or Counter((each.deployment, each.base) for each in restorable)
     if not latest:
-        raise RaftctlError("there is no deployment to roll back; for a release, see: raftctl help upgrade")
+        raise RaftctlError(
+            "there is no deployment to roll back, or an upgrade or a rotation has followed it; for a release, "
+            "see: raftctl help upgrade"
+        )
     deployment, base = latest.most_common()[0][0]
     hosts = [host for host, each in facts.items() if (each.deployment, each.base) == (deployment, base)]
     for host in facts:
