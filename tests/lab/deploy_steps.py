@@ -332,6 +332,20 @@ def service_user(site):
         _expect_idle(site)
 
 
+def new_user(site):
+    """A running service refuses a new "user". Once it is stopped, that user gets the unchanged files too."""
+    site.on(HOSTS, "useradd --system raft")
+    site.on(SERVERS, "systemctl enable -q --now nginx")
+    site.save("check.sh", f"#!/bin/sh\nexec {CHECK}\n", 0o700)
+    site.install(services=None, check="check.sh")
+    site.configure(user="raft")
+    site.refuse(status=2, says=["raftctl help service user"])
+    site.on(HOSTS, "systemctl stop raftctl")
+    site.deploy()
+    with site.client():
+        _expect_idle(site)
+
+
 def members(site):
     """Two servers get a witness, and then another server, which leaves again."""
     hosts = site.add_hosts(4)
@@ -461,5 +475,5 @@ STEPS = (
     *(first, sudo, prompts, wheel, package),
     *(changes, mistakes, rollback, undo, drained),
     *(upgrade, old_hazard, paused, members, dead_host, rotation),
-    *(adoption, operators, foreign, files, service_user, times),
+    *(adoption, operators, foreign, files, service_user, new_user, times),
 )

@@ -56,6 +56,7 @@ class StagedFiles(NamedTuple):
     added_units: tuple[str, ...]
     edited_probes: tuple[str, ...]  # "check" or "monitor", if a script of theirs is replaced
     parts: reverts.DeployedParts
+    has_new_user: bool  # so every file needs another owner
 
 
 def stage(request: Stage, secret_name: str) -> StagedFiles:
@@ -65,6 +66,8 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
     record = host_state.read_record()
     is_rollback = request.files is None
     files = record.previous if request.files is None else _keep_run_bits(request.files)
+    if is_rollback and secret_name and (secret := host_state.read_file(secret_name)):
+        files = {**files, secret_name: secret}  # it stays, but its owner may not
     program = host_state.find_program()
     status = host_state.ask_status()
     change = _compare_files(files, record, secret_name)
@@ -93,6 +96,10 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
             raise UsageError(f"ssh has reached {loaded.nodes[0].name} instead; check its configuration")
         if unit:
             loaded, _ = svcinstall.render_again(SYSTEMD, loaded, unit)
+        former_user = record.user or (unit and installed_unit.service_user(loaded.nodes[0])) or "root"
+        has_new_user = former_user != (loaded.user or "root")
+        if has_new_user:
+            change = change._replace(writes=tuple(files))
         keys = read_object(os.path.join(_STAGED, CONFIG))
         parts = reverts.DeployedParts(request.operator, reverts.digest_parts(files, keys, secret_name))
         if not is_rollback and (reverted := reverts.find_reverted(record.history, parts)):
@@ -125,7 +132,16 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
     )
     probes = [] if is_rollback else list(dict.fromkeys(probes))
     return StagedFiles(
-        request.deployment, files, secret_name, loaded, program, change, added, tuple(probes), parts
+        request.deployment,
+        files,
+        secret_name,
+        loaded,
+        program,
+        change,
+        added,
+        tuple(probes),
+        parts,
+        has_new_user,
     )
 
 

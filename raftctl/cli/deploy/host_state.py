@@ -47,6 +47,7 @@ class DeployRecord(NamedTuple):
     ] = ()  # (name, digest); a name occurs twice while it is being replaced
     is_program_new: bool = False  # the daemon has yet to restart with it
     history: tuple[DeployedParts, ...] = ()  # ends with `deployment`
+    user: str = ""  # the service's user for whom the files were written
     # The rest describes the host before `deployment`.
     base: str = ""
     was_installed: bool = False
@@ -58,7 +59,9 @@ class DeployRecord(NamedTuple):
 
     def without_previous(self) -> DeployRecord:
         """Return the record of a finished deployment that cannot be rolled back."""
-        return DeployRecord(self.deployment, False, self.written, self.is_program_new, self.history)
+        return DeployRecord(
+            self.deployment, False, self.written, self.is_program_new, self.history, self.user
+        )
 
 
 def read_record() -> DeployRecord:

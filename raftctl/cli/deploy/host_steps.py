@@ -160,7 +160,8 @@ class StepRunner:
     def _write_files(self, wanted: dict[str, SiteFile]) -> None:
         # The configuration goes last, because it may name the others.
         names = sorted(wanted, key=lambda name: name == CONFIG)
-        files = {name: wanted[name] for name in names if host_state.read_file(name) != wanted[name]}
+        names = [n for n in names if self._staged.has_new_user or host_state.read_file(n) != wanted[n]]
+        files = {name: wanted[name] for name in names}
         if not files:
             return
         record = read_record()
@@ -168,7 +169,8 @@ class StepRunner:
         write_record(record._replace(written=(*record.written, *entries)))
         for name, file in files.items():
             self._write_file(name, file)
-        write_record(record._replace(written=(*(e for e in record.written if e[0] not in files), *entries)))
+        written = (*(entry for entry in record.written if entry[0] not in files), *entries)
+        write_record(record._replace(written=written, user=self._staged.loaded.user or "root"))
 
     def _write_file(self, name: str, file: SiteFile) -> None:
         path = os.path.join(ETC, name)
