@@ -224,7 +224,8 @@ def test_a_repeated_command_finishes_a_restart_and_then_removes_a_file(hosts):
     with hosts.start() as process:
         read_until(process, "once no other host is restarting")
         process.kill()
-    assert "no problems" in hosts.deploy()
+    text = hosts.deploy()
+    assert "no problems" in text and "to restart first" not in text
     assert sorted(hosts.read_all()[server]) == ["config.json", "redis-agent", "secret"]
     assert hosts.status()["state"]["term"] == term + 1
 

@@ -28,6 +28,7 @@ from raftctl.cli.deploy.messages import (
     StepOutcome,
     TakeSurvey,
 )
+from raftctl.cli.install.rolling_restart import IN_ORDER_VARIABLE
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.util.errors import RaftctlError, TimedOut, not_none
 from raftctl.util.exit_status import NO
@@ -45,6 +46,7 @@ def serve() -> None:
     os.chdir("/")
     os.umask(0o022)
     os.environ.pop("RAFTCTL_CONFIG", None)
+    os.environ[IN_ORDER_VARIABLE] = "1"
     try:
         lock = _take_lock()
     except RaftctlError as error:
