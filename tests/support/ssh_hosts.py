@@ -16,7 +16,6 @@ import sys
 from pathlib import Path
 
 from support.namespaces import Network
-from support.paths import TOP
 
 # A host is down while it has the file `down`. Its file `profile` is the login shell's.
 _SSH = """#!/bin/sh
@@ -49,10 +48,11 @@ _LIMIT_S = 200
 
 
 class SshHosts:
-    """`names` are the hosts' addresses, and `site` is the operator's directory."""
+    """`names` are the hosts' addresses. The operator has the directory `site`, and runs `program`."""
 
-    def __init__(self, top: Path, network: Network) -> None:
+    def __init__(self, top: Path, network: Network, program: Path) -> None:
         self.top = top
+        self.program = program
         self.names = [network.ip(number) for number in range(network.count)]
         self.site = top / "site"
         self.site.mkdir()
@@ -96,7 +96,7 @@ class SshHosts:
 
     def start(self, *options: str, stdin: int = subprocess.DEVNULL) -> subprocess.Popen[str]:
         return subprocess.Popen(
-            [sys.executable, TOP / "raftctl.py", "deploy", self.site, *options],
+            [sys.executable, self.program, "deploy", self.site, *options],
             env={**os.environ, "RAFTCTL_SSH": shlex.quote(str(self.top / "ssh"))},
             stdin=stdin,
             stdout=subprocess.PIPE,

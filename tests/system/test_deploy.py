@@ -6,15 +6,19 @@ import os
 import pty
 import shutil
 import signal
+import subprocess
 import zipfile
 
 import pytest
 from support.keys import KEY_B, write_secret
 from support.namespaces import Network, unavailable_reason
+from support.paths import TOP
 from support.ssh_hosts import SshHosts, write
 
 from raftctl.util.exit_status import NO, NOT_ALLOWED, UNREACHABLE, USAGE
 
+CHECKOUT = TOP / "raftctl.py"
+HOST_PYTHON = "/usr/bin/python3"
 PASS = "#!/bin/sh\nexit 0\n"
 FAIL = "#!/bin/sh\nexit 1\n"
 SUDO = """#!/bin/sh
@@ -27,11 +31,19 @@ echo 'sudo: 3 incorrect password attempts' >&2
 """
 
 
-@pytest.fixture
-def hosts(tmp_path):
-    if reason := unavailable_reason() or ("" if os.path.exists("/usr/bin/python3") else "no system Python"):
+@pytest.fixture(scope="module")
+def program(tmp_path_factory):
+    """A packed file with the hosts' bytecode, which a checkout would compile for each installation."""
+    if reason := unavailable_reason() or ("" if os.path.exists(HOST_PYTHON) else "no system Python"):
         pytest.skip(reason)
-    with Network(3) as network, contextlib.closing(SshHosts(tmp_path, network)) as hosts:
+    path = tmp_path_factory.mktemp("program") / "raftctl.pyz"
+    subprocess.run([HOST_PYTHON, CHECKOUT, "pack", "--compile", "-o", path], check=True)
+    return path
+
+
+@pytest.fixture
+def hosts(tmp_path, program):
+    with Network(3) as network, contextlib.closing(SshHosts(tmp_path, network, program)) as hosts:
         yield hosts
 
 
@@ -54,6 +66,7 @@ def test_a_first_installation_needs_only_the_configuration(hosts):
     assert not (hosts.site / "secret").exists() and not hosts.etc(server).exists()
     assert not os.listdir(hosts.top / server / "usr/local/bin")
 
+    hosts.program = CHECKOUT
     text = hosts.deploy()
     assert "saved a new secret" in text and "3 of 3 voters, no problems" in text
     modes = {path.name: path.stat().st_mode & 0o777 for path in hosts.etc(server).iterdir()}

@@ -12,7 +12,6 @@ import re
 import subprocess
 import threading
 import time
-import zipfile
 from collections.abc import Sequence
 from typing import Callable
 
@@ -36,7 +35,6 @@ from raftctl.observe.restart_recovery import can_take_over, is_serving
 from raftctl.resources.systemd import dropins
 from raftctl.util.errors import RaftctlError, TimedOut, not_none
 from raftctl.util.fs import make_parents, sync_directory, write_atomic
-from raftctl.util.installation import single_file
 
 Say = Callable[[str], None]
 
@@ -195,11 +193,7 @@ class StepRunner:
         if not record.is_open:  # only the program changes, and a rollback must not undo an earlier edit
             record = record.without_previous()
         write_record(record._replace(is_program_new=True))
-        with open(not_none(single_file()), "rb") as file, zipfile.ZipFile(file) as archive:
-            name = "raftctl/version.pyc"
-            is_compiled = name in archive.namelist() and archive.read(name)[:4] == importlib.util.MAGIC_NUMBER
-            file.seek(0)
-            write_file(program.path, file.read() if is_compiled else pyz.archive(compiled=True), 0o755)
+        write_file(program.path, pyz.archive_for(importlib.util.MAGIC_NUMBER), 0o755)
         if program.path == bootstrap.WRAPPED_FILE and not os.path.lexists(bootstrap.SINGLE_FILE):
             write_file(
                 bootstrap.SINGLE_FILE, f'#!/bin/sh\nexec {" ".join(program.argv)} "$@"\n'.encode(), 0o755

@@ -194,8 +194,8 @@ def choose_rollback(facts: AllFacts) -> list[str]:
     latest = latest or Counter((each.deployment, each.base) for each in restorable)
     if not latest:
         raise RaftctlError(
-            "there is no deployment to roll back, or an upgrade or a rotation has followed it; for a release, "
-            "see: raftctl help upgrade"
+            "there is no deployment to roll back, or an upgrade or a rotation has followed it; for a "
+            "release, see: raftctl help upgrade"
         )
     deployment, base = latest.most_common()[0][0]
     hosts = [host for host, each in facts.items() if (each.deployment, each.base) == (deployment, base)]

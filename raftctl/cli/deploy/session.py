@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import getpass
-import importlib.util
 import json
 import os
 import queue
@@ -69,15 +68,14 @@ class OwnProgram:
         source = files["raftctl/cli/deploy/bootstrap.py"].decode()
         self.starter = json.dumps(f"{source}\nmain({bootstrap.digest_sources(files)!r})").encode()
         self._lock = threading.Lock()
-        self._packed: dict[bool, bytes] = {}
+        self._packed: dict[str, bytes] = {}
 
     def pack(self, magic: str) -> bytes:
         """With bytecode if it suits the host's Python, which saves each host from compiling it."""
-        compiled = magic == importlib.util.MAGIC_NUMBER.hex()
         with self._lock:
-            if compiled not in self._packed:
-                self._packed[compiled] = zlib.compress(pyz.archive(compiled=compiled), 1)
-            return self._packed[compiled]
+            if magic not in self._packed:
+                self._packed[magic] = zlib.compress(pyz.archive_for(bytes.fromhex(magic)), 1)
+            return self._packed[magic]
 
 
 class AgentSession:

@@ -59,6 +59,7 @@ _PACKED = re.compile(
 )
 RECIPE_FILE = re.compile(r"units/recipes/([a-z-]+)/(\w[\w@.-]*)\Z")
 _RESOURCE = re.compile("raftctl/(?=(units|man)/)")
+_COMPILED = "raftctl/version.pyc"
 _NEEDED = ("raftctl/__init__.py", "raftctl/cli/main.py", "units/raftctl.service", "LICENSE")
 
 
@@ -82,6 +83,19 @@ def archive(*, compiled: bool) -> bytes:
             entry.external_attr = REGULAR_644
             file.writestr(entry, members[name])
     return buffer.getvalue()
+
+
+def archive_for(magic: bytes) -> bytes:
+    """Return the packed file, if possible with bytecode for the Python that has the magic number `magic`.
+
+    Compiling takes seconds, so a packed file that has this bytecode returns itself.
+    """
+    if path := single_file():
+        with open(path, "rb") as file, zipfile.ZipFile(file) as own:
+            if _COMPILED in own.namelist() and own.read(_COMPILED).startswith(magic):
+                file.seek(0)
+                return file.read()
+    return archive(compiled=magic == importlib.util.MAGIC_NUMBER)
 
 
 def contents() -> dict[str, bytes]:

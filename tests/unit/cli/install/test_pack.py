@@ -1,6 +1,7 @@
 """`pack` builds one reproducible file, and the launchers reject an old Python."""
 
 import argparse
+import importlib.util
 import io
 import os
 import re
@@ -155,6 +156,14 @@ def test_stray_files_in_a_checkout_are_not_packed(packed, tmp_path):
     (tmp_path / "raftctl/.#errors.py").symlink_to("somebody@host.1")
     done = run(sys.executable, "-c", WRITE, cwd=tmp_path, path=tmp_path)
     assert (done.stdout == packed.read_bytes(), done.stderr) == (True, b"")
+
+
+@pytest.mark.slow
+def test_a_packed_file_with_the_wanted_byte_code_is_not_compiled_again(compiled, packed, monkeypatch):
+    monkeypatch.setattr(pyz, "single_file", lambda: str(compiled))
+    monkeypatch.setattr(pyz, "_byte_code", lambda name, _: pytest.fail(f"compiled {name}"))
+    assert pyz.archive_for(importlib.util.MAGIC_NUMBER) == compiled.read_bytes()
+    assert pyz.archive_for(b"else") == packed.read_bytes()
 
 
 @pytest.mark.slow
