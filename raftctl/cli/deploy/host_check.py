@@ -65,14 +65,10 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         raise UsageError("this host does not run systemd")
     record = host_state.read_record()
     is_rollback = request.files is None
-    files = record.previous if request.files is None else _keep_run_bits(request.files)
-    if is_rollback and secret_name and (secret := host_state.read_file(secret_name)):
-        files = {**files, secret_name: secret}  # it stays, but its owner may not
+    files = _restore_files(record, secret_name) if request.files is None else _keep_run_bits(request.files)
     program = host_state.find_program()
     status = host_state.ask_status()
-    change = _compare_files(files, record, secret_name)
-    if request.has_original:
-        change = change._replace(conflicts=tuple(name for name in change.conflicts if name != CONFIG))
+    change = _compare_files(files, record, secret_name, has_original=request.has_original)
     installs = bool(program.path) and not is_rollback and not _is_this_program(program.path)
     is_stale = status is not None and (record.is_program_new or status.state.version != program.version)
     change = change._replace(
@@ -82,10 +78,7 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         upgrades=status is not None and (installs or is_stale),
     )
     _, unit = installed_unit.find_unit(DEFAULT_CONFIG)
-    if status and not unit:
-        raise UsageError("raftctl is running, but not as a service from svcinstall; stop it first")
-    if status and (too_new := format_level_problem("raftctl", status.format_level)):
-        raise UsageError(too_new)
+    _check_daemon(status, unit)
     installed = host_state.load_installed() if unit else None
     with _staging(files, change.removes):
         staged = load(
@@ -97,11 +90,10 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         if unit:
             loaded, _ = svcinstall.render_again(SYSTEMD, loaded, unit)
         former_user = record.user or (unit and installed_unit.service_user(loaded.nodes[0])) or "root"
-        has_new_user = former_user != (loaded.user or "root")
-        if has_new_user:
+        if has_new_user := former_user != (loaded.user or "root"):
             change = change._replace(writes=tuple(files))
-        keys = read_object(os.path.join(_STAGED, CONFIG))
-        parts = reverts.DeployedParts(request.operator, reverts.digest_parts(files, keys, secret_name))
+        digests = reverts.digest_parts(files, read_object(os.path.join(_STAGED, CONFIG)), secret_name)
+        parts = reverts.DeployedParts(request.operator, digests)
         if not is_rollback and (reverted := reverts.find_reverted(record.history, parts)):
             change = change._replace(reverts=tuple(reverted), last_operator=record.history[-1].operator)
         edit = _compare_settings(installed, loaded, unit)
@@ -115,22 +107,20 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
             raise UsageError('an edit of "replication" is not rolled back; see: raftctl help replication')
         if installed and status and host_state.is_active(status) and not is_rollback:
             change = change._replace(drops=_find_dropped(installed, loaded))
-        change = change._replace(applies=applies, restarts=restarts)
+        change = change._replace(
+            applies=applies, restarts=restarts, vip_problem=_find_vip_problem(installed, loaded)
+        )
         if applies or change.removes or change.upgrades or not status:
             _check(staged, loaded, edit, change, status)
             _check_program(program)
-            change = change._replace(vip_problem=_find_vip_problem(installed, loaded))
     additions = [each.additions or AddedItems() for each in (edit, pending)]
     added = tuple(dict.fromkeys(unit for each in additions for unit in each.units))
-    paths = {os.path.join(ETC, name) for name in change.writes}
-    kept = [pair for pair in loaded.nodes[0].scripts if installed and pair in installed.nodes[0].scripts]
-    probes = [name for name, script in kept if name in (CHECK, MONITOR) and paths & {*script.argv}]
+    probes = _find_edited_probes(installed, loaded, change.writes)
     before = record.running_units if is_rollback or record.is_open else ()
     change = change._replace(
         has_trial=bool(probes) or any(any(each) for each in additions),
         ran_before=before if is_rollback else tuple(dict.fromkeys((*before, *find_running(added)))),
     )
-    probes = [] if is_rollback else list(dict.fromkeys(probes))
     return StagedFiles(
         request.deployment,
         files,
@@ -139,7 +129,7 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         program,
         change,
         added,
-        tuple(probes),
+        () if is_rollback else probes,
         parts,
         has_new_user,
     )
@@ -150,6 +140,12 @@ def find_running(units: Sequence[str]) -> tuple[str, ...]:
     return tuple(unit for unit, state in zip(units, states) if state in ("active", "activating", "reloading"))
 
 
+def _restore_files(record: host_state.DeployRecord, secret_name: str) -> dict[str, SiteFile]:
+    """A rollback keeps the secret, but may have to give it back to the previous user."""
+    secret = host_state.read_file(secret_name) if secret_name else None
+    return {**record.previous, secret_name: secret} if secret else record.previous
+
+
 def _keep_run_bits(files: dict[str, SiteFile]) -> dict[str, SiteFile]:
     """A checkout or a copy may have lost them, and no check sees what a script or a unit calls."""
 
@@ -158,6 +154,13 @@ def _keep_run_bits(files: dict[str, SiteFile]) -> dict[str, SiteFile]:
         return present.is_executable if present else files[name].content.startswith(b"#!")
 
     return {name: SiteFile(f.content, f.is_executable or is_program(name)) for name, f in files.items()}
+
+
+def _find_edited_probes(installed: Config | None, loaded: Config, writes: Sequence[str]) -> tuple[str, ...]:
+    paths = {os.path.join(ETC, name) for name in writes}
+    kept = [pair for pair in loaded.nodes[0].scripts if installed and pair in installed.nodes[0].scripts]
+    probes = [name for name, script in kept if name in (CHECK, MONITOR) and paths & {*script.argv}]
+    return tuple(dict.fromkeys(probes))
 
 
 def _find_dropped(installed: Config, loaded: Config) -> tuple[str, ...]:
@@ -185,11 +188,12 @@ def _is_this_program(path: str) -> bool:
 
 
 def _compare_files(
-    files: dict[str, SiteFile], record: host_state.DeployRecord, secret_name: str
+    files: dict[str, SiteFile], record: host_state.DeployRecord, secret_name: str, *, has_original: bool
 ) -> HostChange:
     names = dict.fromkeys((*files, *(name for name, _ in record.written)))
     present = {name: file for name in names if (file := host_state.read_file(name))}
     ours = [name for name, file in present.items() if host_state.entry_of(name, file) in record.written]
+    ours += [CONFIG] * has_original
     writes = tuple(name for name, file in files.items() if present.get(name) != file)
     return HostChange(
         writes=writes,
@@ -290,6 +294,13 @@ def _check(
         rules.refuse(added_hazards.find_added_by_copy(service, hazards), {DefectKind.HAZARD})
     else:
         svcinstall.check_new_service(service, findings)
+
+
+def _check_daemon(status: StatusReply | None, unit: str) -> None:
+    if status and not unit:
+        raise UsageError("raftctl is running, but not as a service from svcinstall; stop it first")
+    if status and (too_new := format_level_problem("raftctl", status.format_level)):
+        raise UsageError(too_new)
 
 
 def _check_program(program: HostProgram) -> None:
