@@ -146,6 +146,19 @@ def test_an_outdated_directory_does_not_undo_another_operators_change(hosts, mon
     hosts.deploy()
 
 
+def test_apply_warns_of_an_edit_that_the_next_deployment_refuses(hosts):
+    server = hosts.names[0]
+    hosts.deploy()
+    apply = "/usr/local/bin/raftctl apply 2>&1"
+    assert b"warning" not in hosts.run(server, apply)
+    write(hosts.etc(server) / "config.json", json.dumps({**hosts.config, "logLevel": "debug"}))
+    assert b"the next deployment is refused" in hosts.run(server, apply)
+    refuse(hosts, status=NO, says="was not written by deploy")
+    shutil.copy(hosts.etc(server) / "config.json", hosts.site)
+    hosts.deploy()
+    assert b"warning" not in hosts.run(server, apply)
+
+
 def test_a_directory_without_run_bits_leaves_scripts_executable(hosts):
     server = hosts.names[0]
     write(hosts.etc(server) / "stop", "exit 0\n", 0o755)
