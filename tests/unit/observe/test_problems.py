@@ -26,6 +26,14 @@ def test_the_hint_for_a_vip_outside_the_local_subnets_does_not_advise_an_interfa
     assert hint.endswith("raftctl help subnets") and '"dev"' not in hint
 
 
+def test_a_hint_that_asks_for_an_edit_and_apply_names_deploy_first():
+    """`deploy` refuses a host whose files were edited by hand."""
+    hints = {code: code.hint.partition("raftctl apply") for code in ProblemCode}
+    assert [
+        code for code, (before, found, _) in hints.items() if before and found and "deploy" not in before
+    ] == []
+
+
 def test_a_code_from_a_newer_release_keeps_its_message_and_severity():
     sent = {"problem": "new", "critical": True, "code": "from_the_future"}
     assert read_peer_report(ProblemReport, sent) == ProblemReport("new", None, True, ProblemCode.OTHER)
