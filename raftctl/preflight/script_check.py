@@ -25,6 +25,7 @@ from raftctl.util.fs import reason
 from raftctl.util.quantities import SECOND
 
 POLL_NS = 5 * SECOND
+_NO_AGENT = "; a recipe's setup installs its agent; for a new or replaced host, see: raftctl help replace"
 
 
 class CheckedScript(NamedTuple):
@@ -57,7 +58,7 @@ def examine(event: str, hook: Script, *, as_root: bool, search_path: str | None 
         if first != path and shutil.which(first, path=search_path) is None:
             problem = f"interpreter {first} not found; install it or use another script"
     except FileNotFoundError:
-        problem = "no such file" + _suggest(path)
+        problem = "no such file" + (_NO_AGENT if event == DATABASE else _suggest(path))
     except OSError as error:
         problem = reason(error)
     except ValueError as error:
