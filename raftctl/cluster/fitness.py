@@ -34,8 +34,8 @@ class PromotionContext(NamedTuple):
 
     `is_holding`: this host has, or has proposed, a takeover record that is in use. `is_authoritative`: it
     is the leader, with its lease and its no-op. `is_willing`: as in `PositionFrame`. `is_stranded`: this
-    host has lost both a VIP's network and the first network, over which the replicas follow. None of them can
-    catch up, so its stop is a failover (P5.8).
+    host has lost both a VIP's network and the first network. The second may not admit the replicas, so it
+    hands over even if none catches up (P5.8).
     """
 
     record: Record

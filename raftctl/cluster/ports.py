@@ -81,6 +81,9 @@ class Ports(Protocol):
         Always None unless both nodes have "secondNetwork", with which they ping several times a second.
         """
 
+    def second_ip(self, address: str, /) -> str:
+        """Return the IP address that the peer at `address` has in "secondNetwork", or ""."""
+
     def respond(self, request: NodeRequest, response: NodeResponse, /) -> None:
         """Deliver the response to a local client."""
 

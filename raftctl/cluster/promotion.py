@@ -19,6 +19,7 @@ from raftctl.cluster.fitness import Fitness, PromotionContext
 from raftctl.cluster.lag import LagMeter
 from raftctl.cluster.position_exchange import PositionExchange, PositionFrame
 from raftctl.cluster.primary_store import PrimaryStore
+from raftctl.cluster.reach import Reach
 from raftctl.cluster.sampling import PrimarySampler
 from raftctl.failover import replication as rules
 from raftctl.failover.model import Eligibility, State
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
 
 # How long a switchover waits for its successor before it stops anything.
 CATCH_UP_NS = 5 * SECOND
+# How long a stranded leader does. It then stops anyway, early enough for the replica to be within `maxLag`.
+_STRANDED_NS = 2 * SECOND
 # How long a leader waits for the positions of the servers that are up.
 ANSWER_NS = SECOND
 # How long a leader tries to pass the leadership to a server with newer data.
@@ -76,6 +79,7 @@ class Promotions:
         core: Core,
         store: PrimaryStore,
         transport: Transport,
+        reach: Reach,
         listed: tuple[str, ...],
         max_lag_ns: int,
     ) -> None:
@@ -83,6 +87,7 @@ class Promotions:
         self._own = own
         self._core = core
         self._transport = transport
+        self._reach = reach
         self.has_database = max_lag_ns > 0
         self.exchange = PositionExchange(transport)
         self.store = store
@@ -248,7 +253,6 @@ class Promotions:
             and self.fitness.report.record == context.record.index
             and context.report.state in (State.STARTING, State.RUNNING)
             and self._core.why_ineligible(self._own) is None
-            and not context.is_stranded
         )
 
     def catch_up(
@@ -258,8 +262,10 @@ class Promotions:
 
         Return the wait while it lasts, and then the successor or why there is none.
         """
+        is_stranded = self.fitness.context.is_stranded
         if wait is None:
-            wait = CatchUp(self.exchange.ask(now, self._core.term), now.plus(CATCH_UP_NS))
+            until = now.plus(_STRANDED_NS if is_stranded else CATCH_UP_NS)
+            wait = CatchUp(self.exchange.ask(now, self._core.term), until)
         own = self.fitness.report
         if wait.target is None and own.round >= wait.round and own.position.role is DatabaseRole.PRIMARY:
             wait = wait._replace(target=own.position)
@@ -272,6 +278,8 @@ class Promotions:
         for other in () if to else self.fitness.other_servers():
             if self._has_reached(other, wait.target) and self._core.why_no_transfer(now, other) is None:
                 return other
+        if is_stranded:
+            return best
         if wait.target is None:
             return self.fitness.refusal(self._own, UnfitReason.DOWN)
         return Refusal(RefusalReason.DATABASE_BEHIND, self._core.name(best), limit=CATCH_UP_NS)
@@ -305,6 +313,7 @@ class Promotions:
         is_replica = is_serving and view.role != LEADER
         if is_replica:
             self._lag.on_served_elsewhere(now)
+        source = self._transport.leader_address(view) if is_replica and not context.is_paused else None
         is_urgent = not now.reached(self._urgent_until)
         frames = dict(self.exchange.heard)
         if self.has_database:
@@ -322,7 +331,7 @@ class Promotions:
             ReplicationView(
                 self.store.current,
                 self._cleared if self._has_claim and context.record.index == self._cleared else 0,
-                (self._transport.leader_address(view) or "") if is_replica and not context.is_paused else "",
+                self._reach.choose_address(primary.host, source) if source else "",
                 self.exchange.round,
                 is_awaited or (is_urgent and not context.is_holding),
             ),

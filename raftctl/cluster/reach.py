@@ -99,6 +99,13 @@ class Reach:
         first, second = (any(map(self._is_server, self._find_heard(now, each))) for each in Network)
         return second and not first
 
+    def choose_address(self, instance: Instance, address: str) -> str:
+        """Return the `address` of that member or, while only the second network reaches it, the one there."""
+        first, second = (self._last_heard(instance, each) for each in Network)
+        # Comparing either with the present would change the answer twice when the member dies.
+        is_lost = second and (not first or second.since(first) > self._silence_ns)
+        return (self._transport.second_address(address) if is_lost else "") or address
+
     def receive(self, now: Instant, instance: Instance, body: bytes) -> None:
         """Handle a REACH frame; raise `ProtocolError` if it is malformed."""
         frame = decode_record(ReachFrame, body)

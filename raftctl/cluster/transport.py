@@ -61,6 +61,11 @@ class Transport:
             return self._own
         return view.leader and self.address_of(view.leader) or view.leader_address
 
+    def second_address(self, address: str) -> str:
+        """Return the address of that peer on the second network, or ""."""
+        ip = self._ports.second_ip(address)
+        return ip and str(Address(ip, parse(address).port))
+
     def to(self, address: str, kind: int, body: bytes, *, urgent: bool = True) -> bool:
         return self._ports.send(parse(address), kind, body, urgent)
 

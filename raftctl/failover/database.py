@@ -136,7 +136,7 @@ class VerbScheduler:
         self._round = 0  # when the running verb began
         self._is_cleared = self._is_gated = self._is_interrupted = self._has_failed = False
         self._has_exited = False  # since `position` last answered
-        self._followed = ("", 0)  # the promotion and the PID at the last successful `follow`
+        self._followed = ("", "", 0)  # the promotion, the source and the PID at the last successful `follow`
         self._misses = self._failures = self._strays = 0
         self._poll_at_ns = self._retry_at_ns = self._repeat_at_ns = self._demote_at_ns = self._write_at_ns = 0
         self._error = self._poll_error = self._write_error = ""
@@ -280,7 +280,7 @@ class VerbScheduler:
             self.data = LocalData(saved_for=run.promotion, saved_at=saved_at, is_copying=True, copies=copies)
         else:
             self.data = data._replace(follows=run.promotion, saved_for="", is_copying=False)
-            self._followed = (run.promotion, self.pid)
+            self._followed = (run.promotion, run.source, self.pid)
             self._failures = 0
             self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS
 
@@ -329,7 +329,7 @@ class VerbScheduler:
     def _complete(self, error: Cause | None) -> None:
         call = not_none(self._call)
         self.phase = DatabasePhase.STANDBY
-        self._followed = ("", 0)
+        self._followed = ("", "", 0)
         self.events.append(Completed(call.resource, call.op, error))
 
     def _fail(self, why: str) -> None:
@@ -414,7 +414,7 @@ class VerbScheduler:
         )
         must_save = not may_discard and (data.is_diverged or rules.must_save(primary, position, data.follows))
         if data.follows == primary.promotion and not (data.is_diverged or data.is_copying):
-            is_attached = self._followed == (primary.promotion, self.pid)
+            is_attached = self._followed == (primary.promotion, self._view.source, self.pid)
             if is_attached and rules.count_reached(primary, position):
                 return None
             if (is_attached or must_save) and now.ns < self._repeat_at_ns:

@@ -129,7 +129,7 @@ class ReplicationView(NamedTuple):
     record: int = 0
     """The takeover record under which this host may run `promote`, or 0."""
     source: str = ""
-    """The address of the member to follow, while that one serves and there is no pause; otherwise ""."""
+    """Where to reach the member to follow, while that one serves and there is no pause; otherwise ""."""
     round: int = 0
     """When this changes, run `position` now."""
     is_urgent: bool = False

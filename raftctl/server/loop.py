@@ -312,6 +312,7 @@ class NodePorts:
         run_remote_action: Callable[[NodeRequest, RemoteAction], None],
         disconnect: Callable[[], None],
         last_heard: Callable[[str, Network], Instant | None],
+        second_ip: Callable[[str], str],
     ) -> None:
         self.submit = writer.submit
         self.respond = handlers.deliver
@@ -325,6 +326,7 @@ class NodePorts:
         self.run_remote_action = run_remote_action
         self.disconnect = disconnect
         self.last_heard = last_heard
+        self.second_ip = second_ip
         self.unix_time = time.time
         self._identity = identity
         self._data_dir = directory.path

@@ -418,6 +418,7 @@ class RunningNode:
             run_remote_action=remote.execute,
             disconnect=self._disconnect,
             last_heard=self._last_heard,
+            second_ip=lambda address: self._peer_addresses.second.get(address, ("", ""))[1],
         )
 
     def _bind_peers(self) -> PeerServer:

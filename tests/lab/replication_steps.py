@@ -502,7 +502,7 @@ def fence(site):
 @step
 @installs
 def second_network(site):
-    """A primary that has only the second network left fails over, although its replica cannot catch up."""
+    """A primary that has only the second network left hands over. Its replica follows it there."""
     site.prepare()
     site.lab.switch("plug", *HOSTS)
     site.follow_recipe()
@@ -511,7 +511,8 @@ def second_network(site):
     primary, replica = roles(site)
     site.isolate(primary)
     site.served_by(replica)
-    expect(recover(site, may_lose=True), "the isolated primary took no writes")
+    site.wait("the former primary follows", lambda: site.write(1) & (site.values(primary) or set()))
+    recover(site)
 
 
 @step

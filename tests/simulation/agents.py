@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Callable
 
+from raftctl.cluster.networks import Network
 from raftctl.failover.database import LocalData
 from raftctl.resources.process import Outcome
 from raftctl.util.quantities import MILLISECOND
 from simulation.databases import Steps, VerbFailed
+from simulation.two_networks import SECOND_SUFFIX
 
 if TYPE_CHECKING:
     from simulation.databases import Database
@@ -24,8 +26,10 @@ def choose_verb(database: Database, argv: Sequence[str], environment: Mapping[st
     promotion = environment["RAFTCTL_PROMOTION"]
     database.world.replication.spring(argv[1], database)
     if argv[1] == "follow":
-        source = next(host for host in database.world.hosts if host.name == argv[2]).database
-        return database.follow(source, promotion, may_discard=bool(environment["RAFTCTL_DISCARD"]))
+        name = argv[2].removesuffix(SECOND_SUFFIX)
+        source = next(host for host in database.world.hosts if host.name == name).database
+        network = Network.FIRST if name == argv[2] else Network.SECOND
+        return database.follow(source, network, promotion, may_discard=bool(environment["RAFTCTL_DISCARD"]))
     if argv[1] == "promote":
         database.world.applications.check_start(database.host)
         return database.promote(promotion)

@@ -54,6 +54,7 @@ class Database:
         self.pid = self._starts = 1
         self.is_primary = False
         self.source: Database | None = None
+        self.network = Network.FIRST  # on which it has the address of `source`
         self.is_streaming = False
         self.has_power = True
         # Faults. Each of the first four lasts until the given time.
@@ -83,13 +84,13 @@ class Database:
         """Whether `emergency start` accepts it."""
         return self.is_responsive and " empty " not in self._line()
 
-    def can_reach(self, other: Database) -> bool:
+    def can_reach(self, other: Database, network: Network | None = None) -> bool:
         """Return True if the network and both processes allow replication from `other`."""
         world = self.world
         routes = (self.host.address, other.host.address), (other.host.address, self.host.address)
         is_cut = any(world.network.is_cut(*route) for route in routes)
         is_cut = is_cut and not (self.host.is_cut_by_port or other.host.is_cut_by_port)
-        is_cut = is_cut or not world.networks.is_up(Network.FIRST, self.host, other.host)
+        is_cut = is_cut or not world.networks.is_up(network or self.network, self.host, other.host)
         return self.is_responsive and other.is_responsive and not is_cut and world.now >= self.cut_until
 
     def _trace(self, what: str) -> None:
@@ -240,7 +241,7 @@ class Database:
     def save(self) -> Steps:
         raise NotImplementedError
 
-    def follow(self, source: Database, promotion: str, *, may_discard: bool) -> Steps:
+    def follow(self, source: Database, network: Network, promotion: str, *, may_discard: bool) -> Steps:
         raise NotImplementedError
 
     def _require_room(self) -> None:
@@ -384,15 +385,16 @@ class RedisLike(Database):
         yield self._work(10)
         return path
 
-    def follow(self, source: Database, promotion: str, *, may_discard: bool) -> Steps:
+    def follow(self, source: Database, network: Network, promotion: str, *, may_discard: bool) -> Steps:
         yield from self._connect()
         self._set_primary(False)
-        if (source, promotion) != (self.source, self._offered):
+        if (source, network, promotion) != (self.source, self.network, self._offered):
             self._detach()
             self._connect_at = 0
         self._accepted = ""
         self._offered = promotion
         self.source = source
+        self.network = network
         give_up_ns = self.world.now + SECOND
         while not self.is_streaming or self.world.now < self._rewritten_at:
             yield _NAP_NS
@@ -500,13 +502,14 @@ class PostgresLike(Database):
         yield from self._await_start()
         return path
 
-    def follow(self, source: Database, promotion: str, *, may_discard: bool) -> Steps:
+    def follow(self, source: Database, network: Network, promotion: str, *, may_discard: bool) -> Steps:
         yield from self._connect()
-        if not (self.can_reach(source) and source.is_primary):
+        if not (self.can_reach(source, network) and source.is_primary):
             yield self._work(10, 4000)
             raise VerbFailed("cannot connect to the primary")
         if self.log and is_prefix(self.log, source.log):
             self.source = source
+            self.network = network
             yield self._work(200)
             if not self.is_too_old:
                 return ""
@@ -515,12 +518,13 @@ class PostgresLike(Database):
         log = source.log
         pid = source.pid
         yield self._work(50, 50, 1500, 5000)
-        if pid != source.pid or not self.can_reach(source):
+        if pid != source.pid or not self.can_reach(source, network):
             raise VerbFailed("the copy was interrupted")
         yield from self._while_stopped(self._work(50))
         self._replace(log)
         self.sync()
         self.source = source
+        self.network = network
         yield from self._await_start()
         return ""
 

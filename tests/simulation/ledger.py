@@ -39,7 +39,7 @@ def _is_backing_off(host: Host) -> bool:
 
 
 def _is_stranded(host: Host) -> bool:
-    """Return True if `host` has given up the VIP's network, and no replica can follow it (P5.8)."""
+    """Return True if `host` has given up the VIP's network, and the first network has no replica (P5.8)."""
     problems = host.supervisor.report.problems if host.supervisor else ()
     is_cut_off = any(each.reason is Reason.INTERFACE_DOWN for each in problems)
     return is_cut_off and host.world.networks.has_lost_replicas(host)

@@ -39,6 +39,7 @@ from simulation import emergencies, intruders
 from simulation.orphans import record_delivery
 from simulation.snapshots import Snapshotter
 from simulation.supervisor import HOOK_TIMEOUT_NS
+from simulation.two_networks import SECOND_SUFFIX
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -381,6 +382,9 @@ class Process(Ports):
 
     def last_heard(self, instance: str, network: Network) -> Instant | None:
         return self.heard.get((instance, network))
+
+    def second_ip(self, address: str) -> str:
+        return self.world.host_at(address).name + SECOND_SUFFIX
 
     def unix_time(self) -> float:
         return self.now.boot / 1e9

@@ -31,6 +31,8 @@ Way = tuple[Network, "Host", "Host"]
 # How soon a stalled connection is replaced, and how soon one that has timed out is dialed again.
 _REPLACE_NS = 60 * MILLISECOND
 REDIAL_NS = 2500 * MILLISECOND
+# A host's name with this suffix stands for its IP address on the second network.
+SECOND_SUFFIX = ".second"
 
 
 class TwoNetworks:

@@ -248,6 +248,9 @@ class Host(Ports):
     def last_heard(self, instance: str, network: object) -> None:
         return None
 
+    def second_ip(self, address: str) -> str:
+        return ""
+
     def unix_time(self) -> float:
         return self.world.instant.boot / 1e9
 

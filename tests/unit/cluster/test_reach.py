@@ -43,7 +43,7 @@ class Cluster:
         def send(to, kind, body):
             self._frames.append((self.now.plus(self.latency_ms * MILLISECOND), name, to, body))
 
-        transport = SimpleNamespace(address_of=str, to=send)
+        transport = SimpleNamespace(address_of=str, to=send, second_address=str.upper)
         reach = Reach(name, core, transport, lambda *key: self._heard.get((name, *key)), 2600 * MILLISECOND)
         reach.set_vips("" if name == "w" else "10.0.0.50", "")
         return reach
@@ -100,6 +100,16 @@ def test_p5_the_verdict_comes_just_before_an_election_would_and_ends_with_the_ev
     cluster.sides = []
     cluster.run(1500)
     assert not node.cut_off and node.is_suspected
+
+
+def test_p10_a_member_has_its_second_address_only_while_the_first_network_is_silent():
+    cluster = Cluster("abw")
+    chosen = []
+    for sides, span_ms in ((["bw"], 1000), (["bw"], 100), (["abw"], 20)):
+        cluster.sides = sides
+        cluster.run(span_ms)
+        chosen.append(cluster.nodes["b"].choose_address("a", "a"))
+    assert chosen == ["a", "A", "a"]
 
 
 def test_p5_a_host_gets_more_time_to_reconnect_if_the_network_returns():

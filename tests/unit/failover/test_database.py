@@ -376,6 +376,14 @@ def test_follow_is_repeated_after_a_restart_and_while_the_replica_lags():
     assert database.wait(9) == [] and database.wait(1) == ["follow"]
 
 
+def test_follow_is_repeated_at_once_with_the_primarys_other_address():
+    database = following()
+    assert database.do("on_view", SERVING._replace(source="tcp://10.78.0.11:8089")) == ["follow"]
+    database.end()
+    assert database.wait(60) == []
+    assert database.do("on_view", SERVING) == ["follow"]
+
+
 def test_p10_follow_ends_with_its_promotion_but_outlasts_an_election():
     database = Database(view=SERVING)
     assert database.take() + database.do("on_node_exit") + database.do("on_view", ReplicationView()) == [
