@@ -22,7 +22,7 @@ from raftctl.cluster.primary_store import PrimaryStore
 from raftctl.cluster.reach import Reach
 from raftctl.cluster.sampling import PrimarySampler
 from raftctl.failover import replication as rules
-from raftctl.failover.model import Eligibility, State
+from raftctl.failover.model import DATABASE, Eligibility, State
 from raftctl.failover.replication import (
     DatabaseRole,
     DataPosition,
@@ -174,7 +174,10 @@ class Promotions:
         if self._has_claim:
             context = self.fitness.context
             has_failed = context.report.eligibility is Eligibility.INELIGIBLE or context.is_stranded
-            self._sampler.finish(now, context.record, has_failed=has_failed)
+            # After another resource's failure, this host can still serve what the replicas lack.
+            cause = context.report.cause
+            may_lose = context.is_stranded or (has_failed and cause is not None and cause.subject == DATABASE)
+            self._sampler.finish(now, context.record, has_failed=has_failed, may_lose=may_lose)
 
     # --- the gate
 

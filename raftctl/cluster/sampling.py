@@ -100,8 +100,11 @@ class PrimarySampler:
         if not (stored.is_unwatched or stored.is_final):
             self._store.write(now, stored._replace(is_unwatched=True))
 
-    def finish(self, now: Instant, record: Record, *, has_failed: bool) -> None:
-        """Store the final position under `record`, which is about to be closed."""
+    def finish(self, now: Instant, record: Record, *, has_failed: bool, may_lose: bool) -> None:
+        """Store the final position under `record`, which is about to be closed.
+
+        `has_failed`: a successor may do without that position if it is unreadable. `may_lose`: even if not.
+        """
         report = self._exchange.report
         if report.record != record.index:
             stored = self._store.current
@@ -113,7 +116,7 @@ class PrimarySampler:
             primary = self._sample(now, report.position, record)
             # A database that has restarted since its last sample may have less than that.
             if is_complete(primary, report.position):
-                self._store.write(now, primary._replace(is_final=True, has_failed=has_failed))
+                self._store.write(now, primary._replace(is_final=True, has_failed=may_lose))
                 return
         if not has_failed:
             self._give_up(now)

@@ -82,7 +82,7 @@ class PrimaryRecord(NamedTuple):
     """The history, UNKNOWN or EMPTY of the database when `host` claimed the role."""
     is_final: bool = False
     has_failed: bool = False
-    """The final position follows a failure. A successor waits for it, but only while it makes progress."""
+    """The database or its network has failed. A successor needs the final position only while it advances."""
     is_unwatched: bool = False
     chosen: str = ""
     """The instance that an operator wants promoted, for as long as its history is `chosen_history`."""

@@ -11,7 +11,7 @@ import itertools
 from typing import TYPE_CHECKING
 
 from raftctl.failover.causes import Reason
-from raftctl.failover.model import Eligibility
+from raftctl.failover.model import DATABASE, Eligibility
 from raftctl.util.quantities import MILLISECOND, SECOND
 from simulation.databases import Entry, Log, is_prefix
 
@@ -36,6 +36,10 @@ _LONG_AGO_NS = -(1 << 60)
 
 def _is_backing_off(host: Host) -> bool:
     return host.supervisor is not None and host.supervisor.report.eligibility is Eligibility.INELIGIBLE
+
+
+def _has_database_failed(host: Host) -> bool:
+    return _is_backing_off(host) and host.supervisor.report.cause.subject == DATABASE
 
 
 def _is_stranded(host: Host) -> bool:
@@ -200,8 +204,7 @@ class Ledger:
         if self._is_current(database) and database in self._world.replication.serving:
             self.write(database)
         process = database.host.process
-        # A resource's failure makes it a failover (P10.2), unless the last host has kept the rest (P5.7).
-        is_orderly = process and process.has_lease and not _is_backing_off(database.host)
+        is_orderly = process and process.has_lease and not _has_database_failed(database.host)
         is_orderly = is_orderly and not _is_stranded(database.host)
         self._end(database, is_switchover=bool(is_orderly and self._answers(database)))
 

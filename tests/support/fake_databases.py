@@ -45,6 +45,7 @@ class Server:
         self.is_linked = True  # replication reaches it
         self.is_polled = True
         self.has_failed = False
+        self.culprit = "replication"  # the resource that has failed
         self.saved: list[list[int]] = []
         self.promotions = 0
         self.before_demote: Callable[[], None] = lambda: None
@@ -153,7 +154,7 @@ class Server:
             stop_limit_ns=30 * SECOND,
             pause_index=pause_index,
             eligibility=Eligibility.INELIGIBLE if self.has_failed else Eligibility.ELIGIBLE,
-            cause=Cause(Reason.RESOURCE_FAILED, "replication") if self.has_failed else None,
+            cause=Cause(Reason.RESOURCE_FAILED, self.culprit) if self.has_failed else None,
         )
         if report != self._sent:
             self._sent = report

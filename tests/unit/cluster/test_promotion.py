@@ -29,7 +29,26 @@ def test_the_crash_of_a_database_costs_no_wait():
     assert site.until(lambda: site.primaries == [h2]) <= 40
 
 
-def test_after_another_resource_has_failed_a_successor_waits_only_briefly_for_the_last_write():
+def test_p10_the_failure_of_a_unit_loses_no_write():
+    site = running()
+    h1, h2 = site.servers
+    cut_link_at_demotion(h1, h2)
+    h1.has_failed, h1.culprit = True, "app.service"
+    site.until(lambda: h2.unfit is UnfitReason.INCOMPLETE)
+    h1.has_failed = False
+    site.until(lambda: site.primaries)
+    assert (site.primaries, site.lost) == ([h1], [])
+
+
+def test_a_unit_that_fails_with_its_database_does_not_block_the_failover():
+    site = running()
+    h1, h2 = site.servers
+    h1.role = DatabaseRole.DOWN
+    h1.has_failed, h1.culprit = True, "app.service"
+    assert site.until(lambda: site.primaries == [h2]) <= 40
+
+
+def test_after_the_database_has_failed_a_successor_waits_only_briefly_for_the_last_write():
     site = running()
     h1, h2 = site.servers
     cut_link_at_demotion(h1, h2)
