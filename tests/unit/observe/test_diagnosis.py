@@ -391,6 +391,19 @@ def test_it_is_critical_if_no_host_is_eligible():
     assert '"priority"' in found.hint
 
 
+@pytest.mark.parametrize("is_alike", [False, True])
+def test_a_host_is_to_be_undrained_only_once_the_servers_have_the_same_resources(is_alike):
+    full, empty = ConfiguredResources(("10.0.0.50/32",), ()), ConfiguredResources((), ())
+    found = problems(
+        row("h1", ineligible=UNHEALTHY, report=report(drained=True, configured=full if is_alike else empty)),
+        row("h2", is_leader=True, report=report(configured=full)),
+        row("h3", ineligible=WITNESS, report=report(configured=empty)),
+    )
+    (hint,) = (problem.hint for problem in found if problem.code is Code.NO_STANDBY)
+    assert hint.endswith("raftctl undrain h1")
+    assert hint.startswith("raftctl undrain") == is_alike
+
+
 def test_missing_standby_is_reported_unless_the_others_are_witnesses():
     leader = row("h1", is_leader=True)
     unhealthy = row("h2", ineligible=UNHEALTHY)
