@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+from types import SimpleNamespace
 from typing import NamedTuple
+from unittest import mock
 
 from raftctl.cli.jobs.common import encode as encode_json
 from raftctl.cluster import admission
 from raftctl.cluster.requests import apply_entry
 from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.database import LocalData
 from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
-from raftctl.failover.model import Journal, Kind, Resource, Script
+from raftctl.failover.model import DATABASE, After, FollowerHook, Journal, Kind, Resource, Script
+from raftctl.failover.replication import DatabaseRole, DataPosition
 from raftctl.kv import takeover_record
 from raftctl.kv.command_format import encode_delete, encode_put
 from raftctl.kv.format_level import encode_level
 from raftctl.kv.jobs import JOB_PREFIX, Claim, JobRecord, Run
 from raftctl.kv.locks import LOCK_PREFIX, LockRecord
+from raftctl.kv.rules import FOLLOWER_KEY, REPLICATION_KEY
 from raftctl.kv.state_machine import Store
 from raftctl.raft import configuration
 from raftctl.raft.configuration import Configuration, Member
@@ -31,9 +37,12 @@ from raftctl.raft.messages import (
     SnapshotMark,
     Write,
 )
+from raftctl.resources import database_file
+from raftctl.server.last_run import LastRunRecorder
 from raftctl.storage import history_file, side_files, snapshots
 from raftctl.storage.datadir import DirectoryIdentity, encode_identity
 from raftctl.storage.datadir_origin import Origin, write_origin
+from raftctl.storage.incidents import FailedStart, Incidents, Kill
 from raftctl.storage.wal import Wal
 from raftctl.util.process_id import Group
 
@@ -109,6 +118,29 @@ JOURNAL = Journal(
     known_stopped=True,
     blocks_cluster=True,
 )
+FOLLOWER = FollowerHook(
+    checksum="0123abcd",
+    is_required=True,
+    is_default=True,
+    timeout_ns=6_000_000_000,
+    takeover_delay_ns=2_000_000_000,
+    limit_ns=12_000_000_000,
+    fails_when_idle=True,
+    is_alone=True,
+)
+DATABASE_RESOURCE = Resource(
+    Kind.REPLICATION, DATABASE, 7_000_000_000, Script(argv=("/etc/raftctl/agent",), timeout_ns=7_000_000_000)
+)
+# These are text, so that a member that is added later does not change the bytes of the log.
+STORED_RUNS = (
+    b'{"stops": [{"record": 7, "hook": "0123abcd", "durationMs": 4500}], '
+    b'"idle": [{"instance": "two", "hook": "4567cdef", "hasFailed": true}]}'
+)
+STORED_PRIMARY = (
+    b'{"host":"one","promotion":"P2","term":2,"samples":[{"history":"b","offset":900,"ageMs":250}],'
+    b'"forks":[{"history":"a","offset":800,"ageMs":150}],"inherited":["P1"],"claimed":"a","isFinal":true,'
+    b'"hasFailed":true,"isUnwatched":true,"chosen":"two","chosenHistory":"c"}'
+)
 
 
 class Files(NamedTuple):
@@ -117,6 +149,12 @@ class Files(NamedTuple):
     journal: Journal
     history: list[HistoryEntry]
     restart: side_files.RestartRecord | None = None
+    peers: list[side_files.PeerRecord] = PEERS
+    later_bodies: tuple[tuple[int, bytes], ...] = ()  # of the entries that follow `ENTRIES`
+    database: LocalData = LocalData()
+    kills: tuple[Kill, ...] = ()
+    failed_starts: tuple[FailedStart, ...] = ()
+    last_run_at: int = 0
 
 
 FILES = {
@@ -132,6 +170,33 @@ FILES = {
         side_files.RestartRecord(revision=12, incarnation=3, was_healthy=True, had_resources=False),
     ),
 }
+FILES["2.0.0"] = FILES["1.6.19"]._replace(
+    journal=FILES["1.6.19"].journal._replace(
+        resources=(DATABASE_RESOURCE, *FILES["1.6.19"].journal.resources),
+        follower=FOLLOWER,
+        order=(After(unit="app.service", other="srv.mount"),),
+        needs_proof=True,
+    ),
+    peers=[{**PEERS[0], "second": ["127.0.1.1", "127.0.1.2"]}],
+    later_bodies=(
+        (COMMAND, encode_put(FOLLOWER_KEY, STORED_RUNS, 0)),
+        # A claim counts only if its takeover record follows directly.
+        (COMMAND, encode_put(REPLICATION_KEY, STORED_PRIMARY)),
+        (TAKEOVER, takeover_record.encode_open("one", 2_000_000_000, 4_000_000_000, needs_proof=True)),
+    ),
+    database=LocalData(
+        follows="P1",
+        is_diverged=True,
+        is_marked=True,
+        saved_for="P2",
+        saved_at=DataPosition(role=DatabaseRole.REPLICA, history="a", offset=850),
+        is_copying=True,
+        copies=("/srv/saved copy",),
+    ),
+    kills=(Kill(at=1_800_000_010, unit="app.service", why="it had not stopped after an hour"),),
+    failed_starts=(FailedStart(at=1_800_000_020, name="db.service", why="it failed", log=("clé", "last")),),
+    last_run_at=1_800_000_030,
+)
 
 _BODIES = (
     (CONFIGURATION, configuration.encode(MEMBERS)),
@@ -171,6 +236,12 @@ def encode_backup():
     return b"".join(snapshots.encode(*_take_snapshot()))
 
 
+def open_last_run(path):
+    """Return the recorder of the data directory `path`, and the time that it has read."""
+    handle = SimpleNamespace(config=SimpleNamespace(data_dir=str(path)))
+    return LastRunRecorder(handle), handle.last_run_at
+
+
 def write_data_directory(path, contents):
     """Create the data directory `path` from one of `FILES`, with every kind of file but the journal."""
     path.mkdir(0o700)
@@ -185,11 +256,23 @@ def write_data_directory(path, contents):
         wal, _ = Wal.open(str(path / "log"), IDENTITY.instance, snapshots=files)
         with contextlib.closing(wal):
             wal.append(Write(1, HARD_STATE, ENTRIES[:SNAPSHOT_INDEX], admission.encode(SEEN_PEERS)))
-            wal.append(Write(2, None, ENTRIES[SNAPSHOT_INDEX:], committed=SNAPSHOT_INDEX))
+            later = (
+                Entry(2, index, *each) for index, each in enumerate(contents.later_bodies, len(ENTRIES) + 1)
+            )
+            wal.append(Write(2, None, (*ENTRIES[SNAPSHOT_INDEX:], *later), committed=SNAPSHOT_INDEX))
     write_origin(str(path), ORIGIN_FILE)
     side_files.write_join_target(str(path), JOIN_TARGET)
-    side_files.write_peers(str(path), PEERS)
+    side_files.write_peers(str(path), contents.peers)
     side_files.DrainMarker(str(path)).set(True)
     history_file.append_entries(str(path / "history"), contents.history)
     if contents.restart:
         side_files.write_restart_record(str(path), contents.restart)
+    if contents.database != LocalData():
+        assert database_file.write(str(path), contents.database) == ""
+    incidents = Incidents(str(path))
+    incidents.save_failed_starts(contents.failed_starts)
+    for kill in contents.kills:
+        with mock.patch("raftctl.storage.incidents.time", SimpleNamespace(time=lambda kill=kill: kill.at)):
+            incidents.append_kills([kill.unit], kill.why, logging.getLogger(__name__))
+    if contents.last_run_at:
+        open_last_run(path)[0]._save(contents.last_run_at)

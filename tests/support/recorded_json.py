@@ -1,7 +1,7 @@
 """The JSON records in `records.txt` of tests/compatibility/, and the codes in `codes.json`.
 
-The samples are generated from the records' types, so that no member is left out or at its default. Only
-`record.py` generates them. The tests start from the recorded text, so a new member needs no change here.
+The samples are generated from the records' types, so that no member is left out or at its default. The tests
+start from the recorded text, so a new member needs no change here.
 """
 
 from __future__ import annotations
@@ -13,12 +13,18 @@ import typing
 from typing import Any, Callable, NamedTuple, Union
 
 from raftctl import actions, ipc
-from raftctl.cluster import hello, leader_changes, membership, requests
+from raftctl.cli.deploy.host_state import DeployRecord
+from raftctl.cluster import choices, hello, leader_changes, membership, requests
+from raftctl.cluster.position_exchange import PositionFrame
+from raftctl.cluster.reach import ReachFrame
 from raftctl.cluster.records import encode_record
+from raftctl.failover.database import LocalData
 from raftctl.failover.history_entry import HistoryEntry
-from raftctl.failover.model import Emergency, Journal
+from raftctl.failover.model import Copies, Emergency, FollowerRuns, Journal
+from raftctl.failover.replication import PrimaryRecord
 from raftctl.kv.jobs import JobRecord
 from raftctl.kv.locks import LockRecord
+from raftctl.observe.differences import FileListing
 from raftctl.observe.doctor import DoctorReport
 from raftctl.observe.report import MemberReport
 from raftctl.util import codec
@@ -69,6 +75,17 @@ FORMS = {
     "remote-action": _record(requests.RemoteAction),
     "member-report": _record(MemberReport, is_strict=False),
     "doctor-report": _record(DoctorReport, is_strict=False),
+    "announcement": _record(hello.Announcement),
+    "reach": _record(ReachFrame),
+    "copies": _record(Copies),
+    "position": _record(PositionFrame, is_strict=False),
+    "choice": _record(choices._Choice),
+    "file-listing": _record(FileListing, is_strict=False),
+    "primary": _record(PrimaryRecord),
+    "follower-runs": _record(FollowerRuns),
+    "local-data": _record(LocalData),
+    # Only the record outlasts a deployment. The command and its agents are always the same program.
+    "deploy": _record(DeployRecord),
     **{f"request-{name}": _record(action.request_type) for name, action in actions.ACTIONS.items()},
     **{
         f"reply-{name}": _record(action.reply_type, is_strict=actions.Trait.REPORT not in action.traits)
@@ -85,7 +102,7 @@ def _fill(annotation, numbers, with_nulls, name="", default=None):
             return None
         return _fill(arguments[0], numbers, with_nulls, name, default)
     if origin is tuple:
-        return (_fill(arguments[0], numbers, with_nulls, name),)
+        return tuple(_fill(each, numbers, with_nulls, name) for each in arguments if each is not ...)
     if origin is dict:
         return {"key": _fill(arguments[1], numbers, with_nulls, name)}
     if hasattr(annotation, "_fields"):

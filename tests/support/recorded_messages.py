@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Callable, NamedTuple
 
-from raftctl.cluster import hello, membership, requests
+from raftctl.cluster import choices, departure, hello, membership, requests
 from raftctl.cluster.admission import PeerRefusalCode, read_cluster_id
 from raftctl.cluster.consistency import Digest, encode_digest, read_digest
 from raftctl.cluster.leader_changes import (
@@ -20,26 +20,33 @@ from raftctl.cluster.leader_changes import (
     encode_elections,
 )
 from raftctl.cluster.maintenance import encode_pause_request
+from raftctl.cluster.networks import Network
+from raftctl.cluster.position_exchange import PositionFrame
+from raftctl.cluster.reach import ReachFrame
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.cluster.requests import NodeResponse, RemoteAction, RemoteActionKind, RequestKind
 from raftctl.cluster.switchover import encode_transfer
-from raftctl.failover import model
+from raftctl.failover import model, replication
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.notices import decode_notice, encode_notice
-from raftctl.ipc import LeadState, MonitorVerdict
+from raftctl.ipc import FileDigests, LeadState, MonitorVerdict
 from raftctl.kv.command_format import encode_put
 from raftctl.kv.state_machine import Store
 from raftctl.kv.takeover_record import encode_pause
+from raftctl.net import streams
+from raftctl.net.frames import FrameReader
 from raftctl.net.handshake import RefusalFrame, read_refusal
 from raftctl.observe import doctor, report
+from raftctl.observe.differences import FileListing
 from raftctl.observe.problems import ProblemCode, ProblemReport, Severity, Topic
 from raftctl.raft import configuration
 from raftctl.raft import messages as raft
 from raftctl.raft.wire_format import decode_message, encode_message
+from raftctl.server import file_listing
 from raftctl.server.doctor import DOCTOR
-from raftctl.server.peer_calls import STATUS
+from raftctl.server.peer_calls import CLEAR, STATUS
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.instants import Instant
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -154,6 +161,10 @@ def _raft(message):
 
 def _notice(notice):
     return Sample(hello.NOTICE, (notice, 9), lambda pair: encode_notice(*pair), decode_notice)
+
+
+def _record(kind, value):
+    return Sample(kind, value, encode_record, lambda body: decode_record(type(value), body))
 
 
 def _empty(kind):
@@ -422,5 +433,93 @@ _MESSAGES_1_6_19 = {
     ),
 }
 
+_FILES = FileDigests(
+    same=("/etc/app", "!*.log"),
+    keys=("0123", "4567"),
+    digests={"/etc/app": "89ab cdef"},
+    errors={"/etc/db": "Permission denied"},
+)
+_REPORT_1_6_19 = _MESSAGES_1_6_19["reply/status"].value
+_MESSAGES_2_0_0 = {
+    **_MESSAGES_1_6_19,
+    "hello": _MESSAGES_1_0["hello"]._replace(
+        value=_HELLO._replace(never_ran=True, answers_copies=True, second_address="")
+    ),
+    "hello/second": _MESSAGES_1_0["hello"]._replace(
+        value=_HELLO._replace(second_address="198.51.100.1", on_second=True, joins=5)
+    ),
+    "second-address": _record(hello.SECOND_ADDRESS, hello.Announcement(second_address="198.51.100.2")),
+    "offset": Sample(
+        hello.OFFSET,
+        70_000,
+        lambda offset: next(FrameReader().receive(streams.encode_offset(offset))).body,
+        lambda body: streams._OFFSET.unpack(body)[0],
+    ),
+    "reach/question": _record(hello.REACH, ReachFrame(network=Network.FIRST, asked_ns=8_000_000_000)),
+    "reach/answer": _record(hello.REACH, ReachFrame(network=Network.SECOND, asked_ns=8_000_000_000, heard=2)),
+    "leaving": _empty(hello.LEAVING),
+    "leaving-reply/stay": Sample(hello.LEAVING_REPLY, departure._STAY, bytes, bytes),
+    "leaving-reply/go": Sample(hello.LEAVING_REPLY, departure._GO, bytes, bytes),
+    "frozen": _notice(model.Notice.STOPPING)._replace(kind=hello.FROZEN),
+    "copies": _record(
+        hello.COPIES,
+        model.Copies(
+            wanted=("app.service", "db.service", "web.service"),
+            checked=("app.service", "db.service"),
+            running=("app.service",),
+            stopping=("db.service",),
+        ),
+    ),
+    "position": _record(
+        hello.POSITION,
+        PositionFrame(
+            report=replication.DatabaseReport(
+                position=replication.DataPosition(
+                    role=replication.DatabaseRole.REPLICA, history="b", offset=900
+                ),
+                round=5,
+                record=7,
+                is_final=True,
+                follows="P2",
+                is_marked=True,
+                activity=replication.DatabaseActivity.FOLLOWING,
+                since=1_800_000_000.5,
+                progress="40%",
+                error="error",
+                saved=("/srv/saved copy",),
+            ),
+            unfit=replication.UnfitReason.DIVERGED,
+            lag_ms=250,
+            is_willing=True,
+            stopped=6,
+            question="second",
+            is_urgent=True,
+            answers="first",
+        ),
+    ),
+    "forward/promote": _request(
+        RequestKind.PROMOTE,
+        choices._Choice(instance="two", offer="offer"),
+        lambda choice: choices.encode_choice(choice.instance, choice.offer),
+        lambda body: decode_record(choices._Choice, body),
+    ),
+    "forward/clear": _action(RemoteActionKind.REPORT, CLEAR),
+    "forward/files": _action(RemoteActionKind.REPORT, file_listing._TOPICS[1]),
+    "reply/files": _report(FileListing(files=_FILES, unread=("/etc/app/key",), pages=2)),
+    "reply/status": _report(
+        _REPORT_1_6_19._replace(
+            links=(report.NetworkLink(peer=PEER_ADDRESS, network=Network.SECOND, problem="refused"),),
+            configured=_REPORT_1_6_19.configured._replace(start_order=("app.service", "192.0.2.10/24")),
+            resources=_REPORT_1_6_19.resources._replace(
+                follower_wait_ms=6750, follower_stop_ms=4500, frozen=("app.service",), down=("db.service",)
+            ),
+            problems=(_REPORT_1_6_19.problems[0]._replace(code=ProblemCode.START_FAILED, log=("line",)),),
+            safeguards={"alert": "one"},
+            files=_FILES,
+            last_run_at=1_800_000_030,
+        )
+    ),
+}
+
 # Release → name → sample.
-MESSAGES = {"1.0": _MESSAGES_1_0, "1.6.19": _MESSAGES_1_6_19}
+MESSAGES = {"1.0": _MESSAGES_1_0, "1.6.19": _MESSAGES_1_6_19, "2.0.0": _MESSAGES_2_0_0}

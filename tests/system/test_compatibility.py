@@ -11,10 +11,11 @@ import sys
 import tarfile
 import typing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from support import recorded_data as expected
-from support import recorded_host, recorded_json
+from support import recorded_host, recorded_json, recorded_release
 from support.cluster import Cluster, raftctl, wait_for
 from support.paths import TOP
 from support.recorded_messages import MESSAGES
@@ -23,31 +24,37 @@ from raftctl import ipc
 from raftctl.cli import commands
 from raftctl.cli import main as cli
 from raftctl.cli.data.backup import read_backup
+from raftctl.cli.deploy import host_state
 from raftctl.cli.install import unit_file
-from raftctl.cluster import admission, hello
+from raftctl.cluster import admission, follower_runs, hello, primary_store
+from raftctl.cluster.records import encode_record
 from raftctl.cluster.requests import RequestKind, apply_entry
 from raftctl.config import installed_unit, locate, running
 from raftctl.failover.journal import encode_journal, parse_journal
-from raftctl.failover.model import Emergency
+from raftctl.failover.model import DATABASE, Emergency
 from raftctl.kv.jobs import JOB_PREFIX, JobRecord
 from raftctl.kv.locks import LOCK_PREFIX, LockRecord
 from raftctl.kv.records import parse_record
+from raftctl.kv.rules import FOLLOWER_KEY
 from raftctl.kv.state_machine import Store
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.lease_state import LeaseState, PublishedLease
 from raftctl.net.frames import FrameReader
 from raftctl.raft.messages import Message
-from raftctl.resources import emergency
-from raftctl.resources.systemd import dropins, guards
+from raftctl.resources import database_file, emergency
+from raftctl.resources.systemd import dropins, guards, keeper
+from raftctl.resources.systemd.lease_file import LeaseFile
 from raftctl.storage import history_file, side_files
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import read_origin
+from raftctl.storage.incidents import Incidents
 from raftctl.storage.reader import survey
 from raftctl.storage.wal_records import SECTOR, decode_segment
+from raftctl.version import __version__
 
-RELEASES = [TOP / "tests/compatibility" / name for name in MESSAGES]
-# The release from which hosts are upgraded while they run. It alone has `records.txt` and `host/`.
-LATEST = RELEASES[-1]
+RECORDINGS = TOP / "tests/compatibility"
+# The release in development has samples, but no recording yet. It is recorded into a temporary directory.
+DRAFT = next((version for version in MESSAGES if __version__.startswith(f"{version}.dev")), None)
 RECORD = Record(
     index=7, term=2, instance="one", delay_ns=2_000_000_000, stop_limit_ns=3_000_000_000, stop_failures=1
 )
@@ -61,9 +68,17 @@ def read_frames(release):
     return frames
 
 
-FRAMES = {release.name: read_frames(release) for release in RELEASES}
-FRAME_NAMES = [(version, name) for version, frames in FRAMES.items() for name in frames]
-JSON_LINES = dict(line.split(b" ", 1) for line in (LATEST / "records.txt").read_bytes().splitlines(True))
+def read_records(version):
+    file = RECORDINGS / version / "records.txt"
+    for line in recorded_json.make_lines() if version == DRAFT else file.read_bytes().splitlines(True):
+        name, text = line.split(b" ", 1)
+        yield pytest.param(name.decode(), text, id=f"{version}-{name.decode()}")
+
+
+FRAME_NAMES = [(version, name) for version, samples in MESSAGES.items() for name in samples]
+# The releases that have `host/` also have `records.txt`.
+JSON_LINES = [line for version in recorded_host.HOSTS for line in read_records(version)]
+SINCE_2_0 = list(MESSAGES)[2:]
 
 
 def unpack_data(release, path):
@@ -78,14 +93,29 @@ def unpack_data(release, path):
     return path
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.name)
-def release(request):
-    return request.param
+@pytest.fixture(scope="module")
+def recordings(tmp_path_factory):
+    """Release → the directory of its recording."""
+    found = {version: RECORDINGS / version for version in MESSAGES}
+    if DRAFT:
+        found[DRAFT] = tmp_path_factory.mktemp("draft") / DRAFT
+        recorded_release.record(DRAFT, found[DRAFT])
+    return found
 
 
 @pytest.fixture(scope="module")
-def data(release, tmp_path_factory):
-    return unpack_data(release, tmp_path_factory.mktemp("recorded") / "data")
+def all_frames(recordings):
+    return {version: read_frames(release) for version, release in recordings.items()}
+
+
+@pytest.fixture(params=MESSAGES)
+def release(request, recordings):
+    return recordings[request.param]
+
+
+@pytest.fixture
+def data(release, tmp_path):
+    return unpack_data(release, tmp_path / "recorded")
 
 
 def without_additions(value, recorded):
@@ -115,33 +145,35 @@ def get(host, key):
 
 
 @pytest.mark.parametrize(("version", "name"), FRAME_NAMES)
-def test_a_recorded_message_is_decoded(version, name):
-    sample, frame = MESSAGES[version][name], FRAMES[version][name]
+def test_a_recorded_message_is_decoded(all_frames, version, name):
+    sample, frame = MESSAGES[version][name], all_frames[version][name]
     found = sample.decode(frame.body)
     assert (frame.kind, type(found), found) == (sample.kind, type(sample.value), sample.value)
 
 
 @pytest.mark.parametrize(("version", "name"), FRAME_NAMES)
-def test_a_message_is_encoded_as_recorded(version, name):
+def test_a_message_is_encoded_as_recorded(all_frames, version, name):
     """This also finds a renamed field, which a decoder silently replaces with its default."""
     sample = MESSAGES[version][name]
-    assert_same_format(sample.encode(sample.value), FRAMES[version][name].body)
+    assert_same_format(sample.encode(sample.value), all_frames[version][name].body)
 
 
-def test_every_type_of_message_is_recorded(release):
-    frames, samples = FRAMES[release.name], MESSAGES[release.name]
+def test_every_type_of_message_is_recorded(all_frames, release):
+    frames, samples = all_frames[release.name], MESSAGES[release.name]
     assert frames.keys() == samples.keys()
     numbers = {name: value for name, value in vars(hello).items() if name.isupper() and type(value) is int}
     kinds = {value for name, value in numbers.items() if name[0] != "_" and value < 64 and name != "VERSION"}
-    # The recorded releases ignore the later kinds.
+    # A recorded release ignores the later kinds.
+    last = hello.OFFSET if release.name in SINCE_2_0 else hello.LEADER_CHANGE
     assert {frame.kind for frame in frames.values()} == {
-        kind for kind in kinds if kind <= hello.LEADER_CHANGE
+        kind for kind in kinds if kind <= last or release.name == DRAFT
     }
     raft_types = {type(sample.value) for sample in samples.values() if sample.kind == hello.RAFT}
     assert raft_types == set(typing.get_args(Message))
     decode = samples["forward/read"].decode
     forwarded = {decode(frame.body).kind for frame in frames.values() if frame.kind == hello.FORWARD}
-    assert forwarded == set(RequestKind) - {RequestKind.RERUN, RequestKind.PROMOTE}
+    later = set() if release.name in SINCE_2_0 else {RequestKind.PROMOTE}
+    assert forwarded == set(RequestKind) - {RequestKind.RERUN} - later
 
 
 def test_every_recorded_code_is_still_known(release):
@@ -152,12 +184,12 @@ def test_every_recorded_code_is_still_known(release):
     ] == []
 
 
-@pytest.mark.parametrize("name", JSON_LINES, ids=bytes.decode)
-def test_a_recorded_json_record_is_read_and_written_back_with_all_its_members(name):
+@pytest.mark.parametrize(("name", "line"), JSON_LINES)
+def test_a_recorded_json_record_is_read_and_written_back_with_all_its_members(name, line):
     """A member that was renamed or removed is missing afterwards; one that was added must have a default."""
-    form = recorded_json.FORMS[name.decode().partition("/")[0]]
-    recorded = json.loads(JSON_LINES[name])
-    written = json.loads(form.encode(form.decode(JSON_LINES[name])))
+    form = recorded_json.FORMS[name.partition("/")[0]]
+    recorded = json.loads(line)
+    written = json.loads(form.encode(form.decode(line)))
     assert without_additions(written, recorded) == recorded
 
 
@@ -177,7 +209,7 @@ def test_the_snapshot_and_the_log_rebuild_the_store(data):
     for entry in found.log.entries[:10]:
         apply_entry(replayed, entry)
     assert replayed.digest() == store.digest()
-    for entry in found.log.entries[10:]:
+    for entry in found.log.entries[10:19]:
         apply_entry(store, entry)
     assert (store.applied, store.level, store.takeover) == (19, 1, RECORD._replace(done=True))
     assert store.pause == Pause(index=15, is_on=False, at=1_800_000_060, by="bob")
@@ -187,14 +219,31 @@ def test_the_snapshot_and_the_log_rebuild_the_store(data):
     assert items == {"clé".encode(): (b"\x00\xff", 3), b"changed": (b"new", 11)}
 
 
+@pytest.mark.parametrize("release", SINCE_2_0, indirect=True)
+def test_the_log_has_the_primary_the_runs_of_the_follower_hook_and_the_need_for_proof(data):
+    store = Store()
+    for entry in survey(str(data)).log.entries:
+        apply_entry(store, entry)
+    record = store.takeover
+    assert (record.index, record.needs_proof, record.stop_time_ns) == (22, True, 4_000_000_000)
+    primary = primary_store._parse(primary_store._find_value(store))
+    assert_same_format(encode_record(primary), expected.STORED_PRIMARY)
+    assert_same_format(encode_record(follower_runs._parse(store.get(FOLLOWER_KEY)[0])), expected.STORED_RUNS)
+
+
 def test_the_side_files_are_read(release, data):
     contents = expected.FILES[release.name]
     assert read_origin(str(data)) == expected.ORIGIN_FILE
     assert side_files.read_join_target(str(data)) == expected.JOIN_TARGET
-    assert side_files.read_peers(str(data)) == expected.PEERS
+    assert side_files.read_peers(str(data)) == contents.peers
     assert side_files.DrainMarker(str(data)).is_on
     assert history_file.read(str(data / "history"), 10) == contents.history
     assert side_files.read_restart_record(str(data)) == contents.restart
+    assert database_file.read(str(data)) == contents.database
+    incidents = Incidents(str(data))
+    incidents.refresh()
+    assert (incidents.kills, incidents.failed_starts) == (contents.kills, contents.failed_starts)
+    assert expected.open_last_run(data)[1] == contents.last_run_at
 
 
 def test_the_journal_is_read_and_written_as_recorded(release, tmp_path):
@@ -247,12 +296,23 @@ def test_the_recorded_backup_is_inspected_and_restored(release, tmp_path):
 # --- what a running host has when its program is replaced
 
 
+@pytest.fixture(params=recorded_host.HOSTS)
+def host_version(request):
+    return request.param
+
+
 @pytest.fixture
-def host(tmp_path, monkeypatch):
+def host(host_version, recordings, tmp_path, monkeypatch):
     """A copy of the recorded `host/`, whose `run/` stands in for /run/raftctl."""
-    copy = shutil.copytree(LATEST / "host", tmp_path / "host")
+    copy = shutil.copytree(recordings[host_version] / "host", tmp_path / "host")
+    for link, target in json.loads((copy / "values.json").read_bytes()).get("links", {}).items():
+        (copy / link).parent.mkdir(exist_ok=True)
+        (copy / link).symlink_to(copy / target)
     monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(copy / "run"))
     return copy
+
+
+host_since_2_0 = pytest.mark.parametrize("host_version", SINCE_2_0, indirect=True)
 
 
 @pytest.mark.parametrize("name", recorded_host.SERVICES)
@@ -281,13 +341,20 @@ def test_the_commands_of_a_recorded_unit_are_accepted(host, name, key, command):
     assert (options.config, options.node) == (service.config, service.node)
 
 
-def test_the_recorded_drop_in_and_pin_belong_to_their_service(host):
+def test_the_recorded_drop_in_and_pin_belong_to_their_service(host, host_version):
     system = str(host / "system")
-    assert list(dropins.read_installed(system, "raftctl")) == ["app.target"]
+    assert sorted(dropins.read_installed(system, "raftctl")) == recorded_host.HOSTS[host_version].guarded
     assert dropins.read_installed(system, "second") == {}
     pin = f"{system}/system.slice.d/50-raftctl-app.target.conf"
     assert dropins.plan_pins(system, "raftctl", (), {}) == {pin: ""}
     assert dropins.plan_pins(system, "second", (), {}) == {}
+
+
+@host_since_2_0
+def test_the_recorded_drop_ins_have_their_spares_and_remember_the_need_for_a_session(host):
+    installed = dropins.read_installed(str(host / "system"), "raftctl")
+    assert installed == {unit: (host / f"system/{unit}.d/50-raftctl.conf").read_text() for unit in installed}
+    assert [unit for unit, text in installed.items() if dropins._KEEPS_SESSIONS in text] == ["login.service"]
 
 
 def test_the_recorded_flag_allows_a_start_and_does_not_count_as_made_by_hand(host):
@@ -303,12 +370,50 @@ def test_the_flag_controls_a_unit_that_still_has_the_recorded_drop_in(host):
     assert (guards.StartFlag("raftctl").allow("app.target"), flag.stat().st_size > 0) == ("", True)
 
 
-def test_the_recorded_emergency_file_is_read_and_written(host):
-    assert emergency.read(recorded_host.DATA_DIR) == recorded_host.EMERGENCY
+@host_since_2_0
+def test_the_recorded_flags_say_whether_the_lease_applies(host):
+    states = [guards.FlagState(os.path.getsize(guards.flag_path(name))) for name in ("raftctl", "second")]
+    assert states == [guards.FlagState.LEASED, guards.FlagState.DETACHED]
+
+
+@host_since_2_0
+def test_the_terms_of_the_recorded_keeper_are_read_and_written(host):
+    node = recorded_host.load_node(host)
+    assert LeaseFile(node).read() == recorded_host.TERMS
+    file = host / "run/raftctl.d/lease-2/terms"
+    recorded = file.read_bytes()
+    file.unlink()
+    recorded_host.write_terms(node)
+    assert file.read_bytes() == recorded
+
+
+@host_since_2_0
+def test_the_recorded_keeper_uses_the_files_that_the_supervisor_provides(host):
+    """A keeper outlives an upgrade."""
+    pipe = Path(keeper.KeeperUnit(mock.Mock(config=recorded_host.load_node(host)), None)._pipe)
+    script = pipe.with_name("keeper.sh").read_text()
+    uses = f"exec 3<> {pipe.name}\n", f"(sh {keeper._DEMOTE} ", f"grep -qx {DATABASE} "
+    assert [each for each in uses if each not in script] == []
+
+
+@host_since_2_0
+def test_the_record_of_a_deployment_is_read_and_written(host, monkeypatch):
+    file = host / "etc/.deployed"
+    monkeypatch.setattr(host_state, "DEPLOY_RECORD", str(file))
+    assert host_state.read_record() == recorded_host.DEPLOYED
+    recorded = file.read_bytes()
+    file.unlink()
+    host_state.write_record(recorded_host.DEPLOYED)
+    assert_same_format(file.read_bytes(), recorded)
+
+
+def test_the_recorded_emergency_file_is_read_and_written(host, host_version):
+    sample = recorded_host.HOSTS[host_version].emergency
+    assert emergency.read(recorded_host.DATA_DIR) == sample
     (file,) = (host / "run").glob("emergency-*.json")
     recorded = file.read_bytes()
     file.unlink()
-    emergency.write(recorded_host.DATA_DIR, recorded_host.EMERGENCY)
+    emergency.write(recorded_host.DATA_DIR, sample)
     assert_same_format(file.read_bytes(), recorded)
 
 
@@ -371,3 +476,5 @@ def test_values_that_both_releases_compute_are_the_same(host):
         "/run/raftctl", str(host / "run")
     )
     assert recorded_host.digest_scripts(host) == recorded["scriptDigests"]
+    shared = recorded.get("shared", {})
+    assert without_additions(recorded_host.compute_shared(host), shared) == shared
