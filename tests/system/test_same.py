@@ -78,6 +78,7 @@ def test_edit_on_one_server_is_reported_during_a_rotation_and_moves_nothing(clus
     write_secret(Path(standby.directory, "secret"), KEY_A, KEY_B)
     reload(standby)
     wait_for(lambda: has_compared(leader, (1, 2)), "the standby uses both keys")
+    wait_for(lambda: "edit_pending" not in leader.problem_codes(), "the standby has reported its reload")
     assert not leader.problem_codes()
     (leader.etc / "web.conf").write_text("password two")
     reload(leader)

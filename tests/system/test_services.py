@@ -157,7 +157,8 @@ def test_every_host_says_what_is_down_until_a_broken_replacement_is_undone(tmp_p
         assert apply("bad.service") == 1
         for host in cluster.hosts:
             wait_for(
-                lambda host=host: host.problem_codes() == ["resources_down", "addition_failed"], host.log_text
+                lambda host=host: host.problem_codes() == ["resources_down", "addition_failed"],
+                lambda host=host: host.raftctl("status").stdout.decode(),
             )
             assert sorted(host.request("status")["resourcesDown"]) == ["bad.service", "web.service"]
             assert host.raftctl("status").stdout.splitlines()[0].endswith(b".service are down")

@@ -23,6 +23,7 @@ from raftctl.failover.model import (
 from raftctl.kv import takeover_record
 from raftctl.observe.host_diagnosis import diagnose_host, summarize_resources
 from raftctl.observe.problems import Alerting
+from raftctl.storage.incidents import FailedStart
 from raftctl.util import codec
 from raftctl.util.addresses import Address
 
@@ -53,6 +54,15 @@ def test_an_unfinished_change_is_one_problem_and_is_critical_if_it_has_failed(ac
     report = Report(State.RUNNING, units=("web",), waiting_for=("web",), changes=(change,))
     (problem,) = (each.render() for each in diagnose_host(host_facts(resources=report)))
     assert (problem.code.value, problem.critical) == (code, reason is not None)
+
+
+def test_a_failed_addition_is_not_also_reported_as_a_failed_start():
+    change = Change("web", ChangeAction.ADD, ChangeState.FAILED, Cause(Reason.RESOURCE_FAILED, "web"))
+    report = Report(State.RUNNING, changes=(change,))
+    web, db = (FailedStart(1, name, "it did not start") for name in ("web", "db"))
+    assert codes(resources=report, failed_starts=(web,)) == ["addition_failed"]
+    assert sorted(codes(resources=report, failed_starts=(web, db))) == ["addition_failed", "start_failed"]
+    assert codes(failed_starts=(web,)) == ["start_failed"]
 
 
 def test_a_boot_that_ended_with_an_armed_watchdog_triggers_an_alert():
