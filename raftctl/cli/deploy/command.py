@@ -289,7 +289,7 @@ class _Deployment:
 
     def _rotate(self, secrets: Sequence[bytes]) -> None:
         for secret, words in zip(secrets, _ROTATION[-len(secrets) :]):
-            output.report(f"all hosts {'would' if self._options.dry_run else 'now'} {words} key")
+            output.report(f"{'would make' if self._options.dry_run else 'making'} all hosts {words} key")
             self._has_steps = True
             if not self._options.dry_run:
                 self._deploy(self._survey(), secret)
@@ -313,7 +313,7 @@ class _Deployment:
             planned, current = step.kind.value
             text = planned if self._options.dry_run else current
             for host in step.hosts if text else ():
-                _show(host, text + ", with a switchover" * step.moves)
+                _show(host, text + step.cost)
             if not self._options.dry_run:
                 request = Perform(step.kind.name, self._site.addresses.get(step.target, ""))
                 _on_all(step.hosts, functools.partial(self._call, request=request, reply=StepOutcome))

@@ -25,6 +25,7 @@ from raftctl.config import installed_unit
 from raftctl.config.locate import DEFAULT_CONFIG, DEPLOY_RECORD, SYSTEM_DATA
 from raftctl.config.schema import Config
 from raftctl.observe.report import StatusReply
+from raftctl.observe.restart_recovery import find_sole_host
 from raftctl.storage.datadir import read_identity
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.side_files import read_peers
@@ -197,4 +198,5 @@ def survey(address: str, secret_name: str) -> HostSurvey:
         is_running=True,
         is_active=is_active(status),
         is_paused=bool(status.pause),
+        is_sole=find_sole_host({status.state.address}, status) is not None,
     )

@@ -35,6 +35,7 @@ class HostSurvey(NamedTuple):
     is_running: bool = False
     is_active: bool = False  # it leads or, in a pause, has the resources
     is_paused: bool = False
+    is_sole: bool = False  # it runs resources that no other host can take over
     deployment: str = ""  # the digest of the directory that was deployed last
     base: Optional[str] = None  # the one that a rollback would restore; None if there are no such files
     is_open: bool = False  # that deployment has not finished

@@ -24,15 +24,27 @@ AllChanges = Mapping[str, HostChange]
 Keys = tuple[Secret, ...]
 
 _WRONG_HOST = 'check the names in "clusterNodes"; to reuse a host, see: raftctl help uninstall'
+_DROPPED_UNIT = "that service would stop; if the last deployment added it, use --rollback"
+_DROPPED_DATABASE = "the database would become read-only; first drain the standbys, whose copies become stale"
 
 
 class DeployStep(NamedTuple):
-    """All `hosts` take this step at once. With `moves`, it is a switchover, to `target` if that is set."""
+    """All `hosts` take this step at once. With `moves`, it is a switchover, to `target` if that is set.
+
+    With `is_sole` too, no standby was ready for that at the time of the survey.
+    """
 
     kind: StepKind
     hosts: tuple[str, ...]
     moves: bool = False
     target: str = ""
+    is_sole: bool = False
+
+    @property
+    def cost(self) -> str:
+        """The end of the line that announces the step."""
+        effect = "an outage unless a standby becomes ready" if self.is_sole else "a switchover"
+        return f", with {effect}" * self.moves
 
 
 def check_membership(facts: AllFacts, listed: Sequence[str]) -> None:
@@ -107,8 +119,8 @@ def find_overwritten(changes: AllChanges) -> Iterator[str]:
         if change.installs and _rank(change.version) > _rank(__version__):
             yield f"{host}: raftctl {change.version} is installed, which is newer than {__version__}"
         for name in change.drops:
-            hint = "" if name.startswith('"') else "; if the last deployment added it, use --rollback"
-            yield f"{host}: config.json no longer has {name}, so that service would stop{hint}"
+            effect = _DROPPED_DATABASE if name.startswith('"') else _DROPPED_UNIT
+            yield f"{host}: config.json no longer has {name}, so {effect}"
 
 
 def check_vips(changes: AllChanges, servers: Sequence[str]) -> None:
@@ -166,7 +178,8 @@ def _find_active(facts: AllFacts) -> list[str]:
 
 
 def _restart(kind: StepKind, host: str, facts: AllFacts) -> DeployStep:
-    return DeployStep(kind, (host,), moves=facts[host].is_active and not facts[host].is_paused)
+    seen = facts[host]
+    return DeployStep(kind, (host,), moves=seen.is_active and not seen.is_paused, is_sole=seen.is_sole)
 
 
 def _update(hosts: Sequence[str], facts: AllFacts, changes: AllChanges) -> list[DeployStep]:

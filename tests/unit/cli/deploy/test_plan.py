@@ -96,6 +96,13 @@ def test_a_restart_in_a_pause_moves_nothing():
     assert between(deploy(RESTART, everywhere(cluster(), is_paused=True)))[-1] == "RESTART h2"
 
 
+@pytest.mark.parametrize(("is_sole", "cost"), [(False, "switchover"), (True, "outage")])
+def test_a_restart_is_announced_as_a_switchover_only_if_a_standby_can_take_over(is_sole, cost):
+    facts = cluster(h2=MEMBER._replace(is_active=True, is_sole=is_sole))
+    steps = plan.plan_deployment(facts, dict.fromkeys(facts, RESTART), "new")
+    assert [step.hosts for step in steps if cost in step.cost] == [("h2",)]
+
+
 def test_an_interrupted_deployment_keeps_the_files_that_it_has_saved():
     facts = everywhere(cluster(), deployment="new", is_open=True)
     assert deploy(RELOAD, facts) == ["TRY h2", "APPLY h1 h3", "FINISH h1 h2 h3"]
@@ -182,6 +189,11 @@ def test_only_overwrite_replaces_a_newer_program(version, count):
 def test_only_overwrite_drops_a_service():
     (line,) = plan.find_overwritten({"h1": HostChange(drops=("nginx.service",)), "h2": HostChange()})
     assert "nginx.service" in line and "--rollback" in line
+
+
+def test_the_standbys_are_to_be_drained_before_replication_is_dropped():
+    (line,) = plan.find_overwritten({"h1": HostChange(drops=('"replication"',))})
+    assert "read-only" in line and "drain" in line
 
 
 def test_a_vip_is_refused_only_if_every_server_is_known_to_be_unable_to_hold_it():
