@@ -353,7 +353,8 @@ def on_terminal(*answers):
     return sys.executable, "-ISc", _TERMINAL, json.dumps(answers), *CHECKOUT
 
 
-def download(lab):
-    """Return the archive with the packages that the hosts need, or None if they have them."""
-    missing = lab.run(HOSTS[0], f"dpkg -s {' '.join(_PACKAGES)} >&2 || echo yes", quiet=True)
-    return repository.download(lab, HOSTS[0], _PACKAGES) if missing else None
+def download(lab, *more):
+    """Return the archive with the packages that the hosts need, and `more`, or None if they have them."""
+    packages = (*_PACKAGES, *more)
+    missing = lab.run(HOSTS[0], f"dpkg -s {' '.join(packages)} >&2 || echo yes", quiet=True)
+    return repository.download(lab, HOSTS[0], packages) if missing else None
