@@ -7,6 +7,7 @@ the data directory. A link has an absolute target, so links are listed in `value
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import tempfile
@@ -240,6 +241,9 @@ def make_files(version):
     with contextlib.ExitStack() as cleanup:
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         shared = cleanup.enter_context(contextlib.closing(LeaseState.create()))
+        # The recorded service runs as root, whoever records it.
+        roots_socket = functools.partial(locate.command_socket, as_root=True)
+        cleanup.enter_context(mock.patch.object(locate, "command_socket", roots_socket))
         node = load_node(scratch)
         publish(shared)
         dropin_files.change_dropins(dict(_make_units(scratch, host)))
