@@ -61,6 +61,7 @@ def first(site):
 
 def sudo(site):
     """A zipapp installs through sudo, with a port from ssh's configuration and a login that prints text."""
+    site.lab.pack()  # without bytecode, as it is distributed
     program = sys.executable, os.path.join(site.lab.directory, "raftctl.pyz")
     site.run("h2", "echo 'Port 2222' > /etc/ssh/sshd_config.d/port.conf && systemctl restart ssh")
     site.run("h1", "usermod -s /bin/bash admin && echo 'echo Welcome; umask 077' > ~admin/.bashrc")

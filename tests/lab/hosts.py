@@ -126,6 +126,23 @@ class Lab:
                 os.chmod(file.name, mode)
             self("push", *(os.path.join(directory, name) for name in files), f"{host}:{ETC}")
 
+    def pack(self, *options):
+        """Build raftctl.pyz from this checkout, with these options of `raftctl pack`."""
+        target = os.path.join(self.directory, "raftctl.pyz")
+        subprocess.run(
+            [sys.executable, "-B", os.path.join(TOP, "raftctl.py"), "pack", *options, "-o", target],
+            check=True,
+            capture_output=True,
+            cwd=self.directory,
+        )
+
+    def compile_program(self):
+        """Add bytecode for h1's Python to raftctl.pyz. Without it, polling uses most of a lab's CPU time."""
+        self.copy_program("h1")
+        self.run("h1", f"{RAFTCTL} pack --compile -o /opt/compiled", quiet=True)
+        self("pull", "h1:/opt/compiled", os.path.join(self.directory, "raftctl.pyz"))
+        self.run("h1", "rm /opt/compiled /opt/raftctl.pyz && sync", quiet=True)
+
     def copy_program(self, host):
         """Copy raftctl.pyz to a host."""
         self("push", os.path.join(self.directory, "raftctl.pyz"), f"{host}:/opt/")
@@ -269,21 +286,7 @@ def on_hosts(lab, releases, act):
     deps = lab("deps", check=False, limit_s=BOOT_LIMIT_S)
     if deps.returncode:
         raise CannotRun(f"the lab is unavailable: {(deps.stderr or deps.stdout).strip()}")
-    pack = [
-        sys.executable,
-        os.path.join(TOP, "raftctl.py"),
-        "pack",
-        "-o",
-        os.path.join(lab.directory, "raftctl.pyz"),
-    ]
-    subprocess.run(
-        pack,
-        check=True,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        cwd=lab.directory,
-        env=dict(os.environ, PYTHONDONTWRITEBYTECODE="1"),
-    )
+    lab.pack()
     with lock_lab():
         present = [
             line.split()[0] for line in lab("status", check=False).stdout.splitlines() if line.startswith("h")
@@ -294,6 +297,7 @@ def on_hosts(lab, releases, act):
             for count, release in enumerate(releases, 1):
                 if releases[count : count + 1] != (release,):
                     lab("up", str(count), *(["--release", release] if release else []), limit_s=BOOT_LIMIT_S)
+            lab.compile_program()
             act(lab)
         finally:
             lab("down", check=False)
