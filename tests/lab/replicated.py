@@ -227,14 +227,18 @@ class Site:
         )
         self._in_switch(_BLOCK.format(port=database.port))
         self._is_used = False
-        # Compile it only once, for the hosts' Python.
-        self._program = os.path.join(lab.directory, "raftctl")
-        lab.copy_program(HOSTS[0])
-        self.run(HOSTS[0], f"{RAFTCTL} pack --compile -o /opt/raftctl")
-        lab("pull", f"{HOSTS[0]}:/opt/raftctl", self._program)
-        os.chmod(self._program, 0o755)
 
     # --- installation
+
+    def install_program(self):
+        """Give all hosts the command `raftctl`. It is compiled only once, for the hosts' Python."""
+        program = os.path.join(self.lab.directory, "raftctl")
+        if not os.path.exists(program):
+            self.lab.copy_program(HOSTS[0])
+            self.run(HOSTS[0], f"{RAFTCTL} pack --compile -o /opt/raftctl")
+            self.lab("pull", f"{HOSTS[0]}:/opt/raftctl", program)
+            os.chmod(program, 0o755)
+        in_parallel(lambda host: self.lab("push", program, f"{host}:/usr/local/bin/"), HOSTS)
 
     def prepare(self, servers=HOSTS[:2], with_data=HOSTS[:1]):
         """Start with fresh hosts that have the command `raftctl`, and a standalone database on `servers`."""
@@ -245,9 +249,9 @@ class Site:
             self.lab("boot", *HOSTS, "--wiped", limit_s=BOOT_LIMIT_S)
         self._is_used = True
         self.servers, self.config, self.saved, self.copies = list(servers), {}, set(), []
+        self.install_program()
 
         def prepare(host):
-            self.lab("push", self._program, f"{host}:/usr/local/bin/")
             self.lab.write(host, {"secret": SECRET})
             if host in servers:
                 if self._archive:
@@ -264,6 +268,19 @@ class Site:
     def follow_recipe(self):
         recipe = self.database.recipe
         self.on(self.servers, f"raftctl recipe {recipe} /root/{recipe} && {self.database.set_up}")
+
+    def follow_old_recipe(self, name, before="true", edits=""):
+        """Install a site with a recipe of 1.6.19, which the hosts must have. Return the text of config.json.
+
+        `before` is a shell command for the servers, and `edits` is a sed script for the recipe.
+        """
+        script = shlex.quote(f"s/10.0.0./10.77.0./; /^apt-get/d; {edits}")
+        recipe = f"raftctl help --example {name} | sed {script} > /root/recipe.sh"
+        self.on(self.servers, f"{before} && {recipe} && sh /root/recipe.sh")
+        config = self.run(HOSTS[0], "cat /etc/raftctl/config.json")
+        self.lab.write(HOSTS[-1], {"config.json": (config, 0o644)})
+        self.run(HOSTS[-1], "raftctl svcinstall --now && raftctl wait quorum")
+        return config
 
     def configure(self, **keys):
         """Change keys in config.json on all hosts. None removes a key."""

@@ -6,7 +6,7 @@ import shlex
 
 import mixed_versions
 from hosts import HOSTS, expect
-from replicated import PASSWORD, VIP, Clients, installs
+from replicated import PASSWORD, Clients, installs
 from replication_steps import no_interruption, recover, roles
 from support.man_pages import steps
 
@@ -160,6 +160,13 @@ def resynchronized(site):
     site.wait("the position", lambda: "unknown" not in agent(site, H2, "position"))
 
 
+def install_hooks(site):
+    """Follow the Redis recipe of 1.6.19, which the hosts must have, and return the text of config.json."""
+    config = site.follow_old_recipe("redis", before=f"echo {PASSWORD} > /etc/raftctl/redis.password")
+    site.run(H1, "raftctl put redis.primary - < /var/lib/redis/raftctl.id")
+    return config
+
+
 @installs
 def from_hooks(site):
     """A site of 1.6.19 with that release's recipe keeps running after the upgrade, and then moves over."""
@@ -172,12 +179,7 @@ def from_hooks(site):
             site.run(host, "install -m 755 /opt/new /usr/local/bin/raftctl")
 
     use(mixed_versions.OLD)
-    recipe = f"raftctl help --example redis | sed 's/10.0.0.50/{VIP}/; /^apt-get/d' > /root/recipe.sh"
-    site.on(site.servers, f"echo {PASSWORD} > /etc/raftctl/redis.password && {recipe} && sh /root/recipe.sh")
-    config = site.run(H1, "cat /etc/raftctl/config.json")
-    site.lab.write(WITNESS, {"config.json": (config, 0o644)})
-    site.run(WITNESS, "raftctl svcinstall --now && raftctl wait quorum")
-    site.run(H1, "raftctl put redis.primary - < /var/lib/redis/raftctl.id")
+    config = install_hooks(site)
     site.clients = Clients(site)
     site.settle()
     use(mixed_versions.NEW)
