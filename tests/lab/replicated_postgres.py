@@ -32,7 +32,8 @@ class Postgres(Database):
     promote_by_hand = sql("select not pg_is_in_recovery() or pg_promote()")
     # Each promotion copies the current WAL segment, and those copies stay until the WAL has moved on.
     tidy = sql("select pg_switch_wal()", "checkpoint")
-    undo = f"""{promote_by_hand} && {SETUP} undo && echo "listen_addresses = '*'" >> {CONF}/postgresql.conf"""
+    undo = f"{SETUP} undo"
+    listen = f"""echo "listen_addresses = '*'" >> {CONF}/postgresql.conf"""
     erase = f"""cd / && rm -r {DATA}/* &&
         {AS_POSTGRES} sh -c "echo {PASSWORD} | {BIN}/initdb --locale C.UTF-8 --pwfile /dev/stdin {DATA}" """
     deny_room = "fallocate -l $(($(df -B1 --output=avail /var | sed 1d) - 110000000)) /var/filler"

@@ -439,22 +439,51 @@ def first_primary(site):
 @step
 @installs
 def added_and_undone(site):
-    """`apply` adds the key to a running cluster and removes it. Undoing the recipe keeps the data."""
+    """`apply` adds the key and removes it. Undoing the recipe keeps the data, and no stale copy serves."""
+    database = site.database
     site.prepare()
     site.start(replication=None, vip=None)
     site.follow_recipe()
-    site.configure(replication=site.database.agent, vip=VIP)
+    site.configure(replication=database.agent, vip=VIP)
     site.on(HOSTS, "raftctl apply")
     recover(site, may_copy=True)
-    site.run(H1, site.database.undo, 1)
-    site.configure(replication=None, vip=None)
+    site.run(H1, database.undo, 1)
+    site.run(H2, "raftctl drain")
+    site.configure(replication=None)
     for host in H2, H1, WITNESS:
         site.run(host, "raftctl apply")
     site.wait("the record is gone", lambda: not site.succeeds(H1, "raftctl get raftctl/replication"))
-    site.on(site.servers, site.database.undo)
+    # The last primary is stopped too, unless it is named. A repeated command changes nothing.
+    site.on(site.servers, f"{database.listen} && {database.undo} && {database.undo}")
+    expect(site.values(H2) is None, "the standby's copy still serves")
+    site.run(H1, f"{database.undo} primary && {database.undo}")
+    site.served_by(H1)
+    site.run(H2, "raftctl undrain")
+    site.shut_down(H2)
+    site.boot(H2)
+    site.run(H2, f"systemctl start {database.unit} && raftctl wait quorum")
     site.shut_down(H1)
+    site.wait("the failover", lambda: holders() == [H2])
+    expect(site.values(H2) is None, "the VIP leads to a stale copy")
     site.boot(H1)
     site.wait("a writable database", lambda: site.is_primary(H1))
+    site.verify()
+    # The recipe can be repeated, and the stale copy stays read-only meanwhile.
+    site.on(site.servers, database.set_up)
+    expect(site.values(H2) and site.primaries() == [H1], "setup has not started the copy read-only")
+    site.configure(replication=database.agent)
+    for host in H1, H2, WITNESS:
+        site.run(host, "raftctl apply")
+    site.run(WITNESS, f"raftctl promote {H1} --yes", None)  # unless raftctl can tell that h1 has all the data
+    recover(site, may_copy=True)
+    # Without a drain, the removal of the key moves the VIP to the replica.
+    site.configure(replication=None)
+    for host in H2, H1, WITNESS:
+        site.run(host, "raftctl apply")
+    expect("is a replica of" in site.run(H2, f"{database.undo} primary 2>&1", 1), "the replica was kept")
+    site.run(H1, f"{database.undo} primary")
+    site.run(H2, f"{database.undo} && raftctl drain")
+    site.served_by(H1)
     site.verify()
 
 
