@@ -105,7 +105,7 @@ class LeaderRole:
         self._resign_by: Instant | None = None
         self._confirmations = confirmations
         self._may_lead_at_start = core.may_lead  # applies until the controller's first report
-        self._is_drained = False
+        self.is_drained = False
         self._preempt_delay_ns = preempt_delay_ns
         self._fence_timeout_ns = fence_timeout_ns
         self._preempt_at: Instant | None = None
@@ -129,7 +129,7 @@ class LeaderRole:
         self._takeover.local_report = report
 
     def set_drained(self, drained: bool) -> None:
-        self._is_drained = drained
+        self.is_drained = drained
 
     def set_fence_timeout(self, timeout_ns: int) -> None:
         """Set the timeout of this host's fence script, or 0 if it has none."""
@@ -252,7 +252,7 @@ class LeaderRole:
     def _rate(self) -> EligibilityChanged:
         """Combine the controller's verdict with what it does not know: the drain, and who led last."""
         report = self._takeover.local_report
-        if self._is_drained:
+        if self.is_drained:
             return EligibilityChanged(False, "drained by an operator")
         if report is None:
             return EligibilityChanged(self._may_lead_at_start, "not checked yet")
@@ -478,7 +478,7 @@ class LeaderRole:
             return Cause(Reason.DISK_FULL if core.is_full else Reason.PREEMPTED)
         if self._led_term != core.term:
             return None
-        if self._is_drained:
+        if self.is_drained:
             return Cause(Reason.DRAINED)
         return report.cause if report and report.cause else Cause(Reason.UNKNOWN)
 

@@ -103,6 +103,7 @@ class NodeStatus(NamedTuple):
     held_record: int = 0  # as in `ClusterView`
     is_last_host: bool = False  # as in `ClusterView`
     cut_off: Cause | None = None  # as in `ClusterView`
+    is_drained: bool = False  # as in `ClusterView`
     asked: tuple[str, ...] = ()  # as in `ClusterView`
     peer_copies: tuple[PeerCopies, ...] = ()
     replication: ReplicationStatus | None = None  # None unless the cluster has a replicated database
@@ -155,6 +156,7 @@ class NodeStatus(NamedTuple):
             is_host_stopping=self.is_host_stopping,
             is_last_host=self.is_last_host,
             cut_off=self.cut_off,
+            is_drained=self.is_drained,
             asked=self.asked,
             peers=self.peer_copies,
         )

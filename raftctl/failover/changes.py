@@ -1,7 +1,8 @@
 """Changes in place: how far this host has got in following a reloaded configuration (P6.12).
 
 The active host adds or removes one resource at a time, in the order that `plan.py` gives. A standby only
-stops the added units once. This module decides what is next, and the controller starts and stops it.
+stops the added units once and, if it is drained, runs a new `follower` hook. This module decides what is
+next, and the controller starts and stops it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from raftctl.failover.model import (
     ChangeAction,
     ChangeState,
     ClusterView,
+    Kind,
     Now,
     Resource,
     Role,
@@ -74,6 +76,7 @@ class InPlaceChanges:
         self.phase = ChangePhase.IDLE
         self.resource: Resource | None = None
         self.new_units: tuple[Resource, ...] = ()
+        self._new_hooks: tuple[Resource, ...] = ()  # like `new_units`; see `note_hooks`
         self._removal_error: Cause | None = None
         # Not a phase, because they outlast removals: they block only additions, until the next reload.
         self._failed_additions: dict[str, Change] = {}
@@ -183,6 +186,21 @@ class InPlaceChanges:
         if self.phase is ChangePhase.REMOVAL_FAILED:
             self._fire(ChangeTrigger.RELOAD)
 
+    def note_hooks(self, old: tuple[Resource, ...], wanted: tuple[Resource, ...], view: ClusterView) -> None:
+        """Note a `follower` hook that a reload has given to a drained host.
+
+        Another program, such as keepalived, may have promoted this host, and only the hook demotes it. Any
+        other standby may still be the one that serves, because the leader may not have run `leader` yet.
+        """
+        hooks = tuple(each for each in wanted if each.kind is Kind.SCRIPT and each.stop)
+        is_new = any(each.stop not in [known.stop for known in old] for each in hooks)
+        self._new_hooks = hooks if self._new_hooks or (is_new and view.is_drained) else ()
+
+    def due_on_standby(self, view: ClusterView) -> tuple[Resource, ...]:
+        """Return what a standby must stop now. New hooks wait until another host runs its resources."""
+        is_served = any(peer.copies.wanted is not None for peer in view.peers)
+        return (*self.new_units, *self._new_hooks) if is_served else self.new_units
+
     def on_running_part(self, unit: Resource) -> None:
         """Treat `unit` as new, because it has gained a part that was already running."""
         self.new_units = tuple(dict.fromkeys((*self.new_units, unit)))
@@ -190,6 +208,7 @@ class InPlaceChanges:
     def on_managed(self, resource: Resource) -> None:
         """Note that the controller has started or stopped `resource`."""
         self.new_units = tuple(each for each in self.new_units if each != resource)
+        self._new_hooks = tuple(each for each in self._new_hooks if each != resource)
 
     def on_empty_leadership(self, term: int) -> None:
         """Note that this host leads without resources. Any that it gets in this term are additions."""
@@ -226,10 +245,10 @@ class InPlaceChanges:
         ]
         return (*changes, *self._failed_additions.values(), *waiting, *plan.deferred)
 
-    def report_standby(self, *, is_paused: bool) -> tuple[Change, ...]:
+    def report_standby(self, view: ClusterView, *, is_paused: bool) -> tuple[Change, ...]:
         """Return what is left to do on a standby."""
         state = ChangeState.PAUSED if is_paused else ChangeState.IN_PROGRESS
-        return tuple(Change(each.name, ChangeAction.ADD, state) for each in self.new_units)
+        return tuple(Change(each.name, ChangeAction.ADD, state) for each in self.due_on_standby(view))
 
     def _fire(self, trigger: ChangeTrigger) -> None:
         require((self.phase, trigger) in TRANSITIONS, "invalid transition", self.phase, trigger)

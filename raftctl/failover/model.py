@@ -341,6 +341,7 @@ class ClusterView(NamedTuple):
     is the Raft leader and knows that no other host has run resources since that was opened; otherwise 0.
     `asked`: the latest `Copies.wanted`. `is_last_host`: this leader has nowhere to move the resources (P5.7).
     `cut_off`: this host has lost a VIP's network, which another server has (P5.8).
+    `is_drained`: an operator has drained this host.
     """
 
     role: Role = Role.UNKNOWN
@@ -365,6 +366,7 @@ class ClusterView(NamedTuple):
     peers: tuple[PeerCopies, ...] = ()
     is_last_host: bool = False
     cut_off: Optional[Cause] = None
+    is_drained: bool = False
 
 
 class Emergency(NamedTuple):
