@@ -268,9 +268,12 @@ def test_a_stalled_connection_is_replaced_within_the_stream(pair, monkeypatch, n
 def test_a_new_stream_resets_the_stalled_connection_on_the_other_network(pair, monkeypatch):
     up = pair.start(SECOND)
     stalled = pair.dialer._peers[pair.address].sock
-    monkeypatch.setattr(dialing, "_start_attempt", lambda *_: None)
-    for module in connection, dialing:
+    is_replacing = threading.Event()
+    monkeypatch.setattr(dialing, "_start_attempt", lambda *_: is_replacing.set())
+    for module in dialing, connection:
         monkeypatch.setattr(module, "read_tcp_info", lambda sock: TcpInfo(retransmits=2 * (sock is stalled)))
+    # Until then, the thread would notice the new stream by itself.
+    assert is_replacing.wait(DEADLINE_S)
     pair.relays[FIRST].is_cut = False
     pair.events.wait_kind(ConnectionUp, 2)
     assert ConnectionDown(pair.address, up.generation, "stalled") in pair.events.all
