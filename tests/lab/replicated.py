@@ -14,6 +14,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import socket
 import subprocess
 import threading
@@ -24,7 +25,6 @@ import repository
 from hosts import (
     BOOT_LIMIT_S,
     HOSTS,
-    RAFTCTL,
     SECRET,
     SOCKET,
     Failed,
@@ -232,13 +232,9 @@ class Site:
     # --- installation
 
     def install_program(self):
-        """Give all hosts the command `raftctl`. It is compiled only once, for the hosts' Python."""
+        """Give all hosts the command `raftctl`."""
         program = os.path.join(self.lab.directory, "raftctl")
-        if not os.path.exists(program):
-            self.lab.copy_program(HOSTS[0])
-            self.run(HOSTS[0], f"{RAFTCTL} pack --compile -o /opt/raftctl")
-            self.lab("pull", f"{HOSTS[0]}:/opt/raftctl", program)
-            os.chmod(program, 0o755)
+        shutil.copy(f"{program}.pyz", program)
         in_parallel(lambda host: self.lab("push", program, f"{host}:/usr/local/bin/"), HOSTS)
 
     def prepare(self, servers=HOSTS[:2], with_data=HOSTS[:1]):
