@@ -215,6 +215,30 @@ def twins(site):
 
 
 @installs
+def undone_limits(site):
+    """`setup` can start a copy that `setup undo` has stopped, also with a lower max_connections."""
+    site.prepare()
+    site.follow_recipe()
+    agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
+    site.wait("the replica", lambda: site.values(H2))
+    site.run(H1, f"{SETUP} undo primary")
+    site.run(H2, f"{SETUP} undo")
+    site.on(site.servers, f"echo max_connections = 50 > {CONF}/conf.d/limit.conf")
+    site.run(H1, f"systemctl restart {site.database.unit}")
+    site.on(site.servers, SETUP)
+    expect(site.values(H2) and site.primaries() == [H1], "setup has not started the copy read-only")
+    agent(site, H2, f"follow {H1}")
+    site.run(H1, site.database.add(1))
+    site.wait("the primary's data", lambda: site.values(H2) == {0, 1})
+    # The last primary, stopped by mistake
+    site.run(H1, f"systemctl restart {site.database.unit} && {SETUP} undo")
+    site.run(H1, f"echo max_connections = 40 > {CONF}/conf.d/limit.conf && {SETUP} undo primary")
+    site.run(H1, f"! grep -r raftctl-postgres {CONF} && systemctl restart {site.database.unit}")
+    state = site.run(H1, sql("select current_setting('max_connections'), pg_is_in_recovery()"))
+    expect(state == "40|f", f"the last primary is not writable with its own limit: {state}")
+
+
+@installs
 def setup_refusals(site):
     """`setup` changes nothing if it would expose the data, or could not copy it."""
     site.prepare()
@@ -279,6 +303,7 @@ STEPS = (
     interrupted,
     synchronous,
     twins,
+    undone_limits,
     setup_refusals,
     setup_secrets,
 )
