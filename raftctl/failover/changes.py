@@ -193,7 +193,8 @@ class InPlaceChanges:
         other standby may still be the one that serves, because the leader may not have run `leader` yet.
         """
         hooks = tuple(each for each in wanted if each.kind is Kind.SCRIPT and each.stop)
-        is_new = any(each.stop not in [known.stop for known in old] for each in hooks)
+        commands = [each.stop.argv for each in old if each.stop]
+        is_new = any(not_none(each.stop).argv not in commands for each in hooks)
         self._new_hooks = hooks if self._new_hooks or (is_new and view.is_drained) else ()
 
     def due_on_standby(self, view: ClusterView) -> tuple[Resource, ...]:
