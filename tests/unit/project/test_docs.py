@@ -49,7 +49,7 @@ MAX_PAGE_WORDS = {
     "raftctl-security.7": 1450,
     "raftctl-services.7": 2900,
     "raftctl-setup.7": 2300,
-    "raftctl-stability.7": 2300,
+    "raftctl-stability.7": 2350,
     "raftctl.1": 5400,
     "raftctl.3": 650,
     "raftctl.json.5": 4500,
