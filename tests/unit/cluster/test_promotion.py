@@ -115,6 +115,20 @@ def test_p10_a_leader_waits_for_the_answer_of_a_slower_server():
     assert site.primaries == [other]
 
 
+def test_p10_a_leader_waits_for_a_fresh_position_of_its_own_database():
+    site = running()
+    h1, h2 = site.servers
+    h1.power_off()
+    site.until(lambda: h2.node.published.wait)
+    site.run(2000)
+    h2.is_polled = False
+    h2.history = EMPTY
+    last_round = h2.node.published.replication.view.round
+    site.until(lambda: h2.node.published.replication.view.round > last_round)
+    site.run(500)
+    assert site.primaries == []
+
+
 def test_p10_a_replica_that_has_just_lost_its_data_is_not_promoted():
     site = running()
     h1, h2 = site.servers
