@@ -377,6 +377,10 @@ class Core:
         below = min(own.penalty, own.outlook)
         return leadership_transfer.best_successor(self._state, now, below=below, among=among)
 
+    def report_of(self, member: Instance) -> EligibilityReport:
+        """Return what `member` has last said about its eligibility. Members repeat that periodically."""
+        return self._state.ranking.of(member)
+
     def why_ineligible(self, member: Instance) -> IneligibleReason | None:
         """Return why `member` could only be an interim leader, or None. Stopping members are not reported."""
         is_hung = member == self._state.own and self._state.is_hung_standby
