@@ -38,8 +38,14 @@ mount -t devtmpfs dev /dev
 for module in $(cat /modules/order); do insmod /modules/$module; done
 ip link set lo up
 hostname guest
-exec {program}
+{start}
 """
+# `svcinstall` refuses a data directory on the root file system, which is in memory.
+START_SYSTEMD = """\
+truncate -s 256M /disk && mke2fs -F /disk >/dev/null
+mkdir -p /var/lib && mount -t ext4 -o loop /disk /var/lib
+exec /lib/systemd/systemd"""
+DISK_MODULES = ("loop", "crc32c_generic", "ext4")
 # Runs each line of input. A record separator and the exit status follow its output.
 CONSOLE = r"""#!/bin/sh
 export PATH=/usr/bin:/usr/sbin
@@ -144,9 +150,9 @@ def boot(platform, files, *, limit_s, modules=(), qemu_options=()):
     with tempfile.TemporaryDirectory(prefix="raftctl-guest-") as directory:
         root = Path(directory, "root")
         _copy_checkout(platform, root / "opt")
+        modules = (*modules, *DISK_MODULES) if platform.systemd else modules
         _copy_modules(base / "kernel", modules, root / "modules")
-        program = "/lib/systemd/systemd" if platform.systemd else "/console"
-        init = INIT.format(program=program), 0o755
+        init = INIT.format(start=START_SYSTEMD if platform.systemd else "exec /console"), 0o755
         write_files(root, {**SYSTEM_FILES, "init": init, **files})
         # Whatever the umask, raftctl must not find files that other users can modify.
         _run("chmod", "-R", "go-w", root)
