@@ -18,6 +18,8 @@ sys.path.insert(0, str(TOP))
 from support.cluster import WAIT_TIMEOUT_S, Cluster, raftctl, wait_for
 from support.namespaces import SUBNET, Network, unavailable_reason
 
+from raftctl.observe.report import PROOF_S
+
 IMAGES = TOP / "man" / "images"
 
 # The chart's layout, in pixels.
@@ -37,8 +39,8 @@ HEADINGS = {
 
 HTTP_PORT = 9080
 WINDOW_SIZE = "1100,560"
-# How long each host leads, so that the page has durations to show.
-TENURE_S = 5
+# How long each host leads, so that the page counts its run.
+TENURE_S = PROOF_S + 4
 
 
 def label(x, y, text, style=""):
