@@ -23,7 +23,8 @@ OTHER = KEY_B
 def hello(name="h1", **changes):
     """Return the hello of a member of cluster c, with address tcp://NAME:8089 and instance i-NAME."""
     base = Hello(VERSION, PEER, "c", f"tcp://{name}:8089", "", f"i-{name}", 1, f"s-{name}")
-    return base._replace(**changes)
+    # A dialer counts its connections from 1. The listener would add a new one to an open stream numbered 0.
+    return base._replace(**{"generation": 1, **changes})
 
 
 def supervisor(name="h1", **changes):
