@@ -56,6 +56,7 @@ def refuse(hosts, *options, status, says):
     text = hosts.deploy(*options, status=status)
     assert says in text and text.endswith("nothing was changed\n")
     assert hosts.read_all() == before
+    return text
 
 
 def test_a_first_installation_needs_only_the_configuration(hosts):
@@ -110,7 +111,9 @@ def test_the_data_of_another_cluster_is_refused(hosts):
     (hosts.top / third / "etc/systemd/system/raftctl.service").unlink()
     hosts.configure(clusterNodes=[third], witness=None)
     hosts.names = [third]
-    refuse(hosts, status=USAGE, says=f"{third} belongs to another cluster, with {first}, {second}")
+    text = refuse(hosts, status=USAGE, says=f"{third} belongs to another cluster, with ")
+    # A cluster orders its members by their random instance IDs.
+    assert f" with {first}, {second};" in text or f" with {second}, {first};" in text
 
 
 def test_a_rollback_does_not_take_replication_away(hosts):
