@@ -19,7 +19,7 @@ systemctl enable postgresql && systemctl restart postgresql"""
 class Postgres(Database):
     recipe = "postgres-replica"
     agent = "postgres-agent"
-    packages = ("postgresql",)
+    packages = ("postgresql", "logrotate")
     program = "pg_ctlcluster"
     unit = f"postgresql@{VERSION}-main.service"
     port = 5432

@@ -8,7 +8,7 @@ from replication_steps import H1, H2, no_interruption, recover, roles
 def unsafe_setups(site):
     """A service that cannot protect the database is refused, and so is a unit that would stop too early."""
     _, replica = roles(site)
-    unit = site.database.unit
+    unit = site.run(replica, f"echo {site.database.unit}")
 
     def refuses(command, cause):
         said = site.ask(replica, f"raftctl {command} 2>&1", 2)
