@@ -215,6 +215,37 @@ def twins(site):
 
 
 @installs
+def torn_history(site):
+    """A power loss soon after `promote` on a running primary leaves a history that replicas can copy."""
+
+    def position(host):
+        site.wait("a position", lambda: site.succeeds(host, "/etc/raftctl/postgres-agent position"))
+        return agent(site, host, "position").split()
+
+    def promote(promotion):
+        site.run(H1, f"systemctl start {site.database.unit}")
+        position(H1)
+        agent(site, H1, "promote", f"RAFTCTL_PROMOTION={promotion}")
+
+    site.prepare()
+    site.follow_recipe()
+    agent(site, H1, "demote", "RAFTCTL_PLANNED=1")
+    promote("first")
+    site.run(H1, f"chmod g+r {DATA}/pg_wal/*.history && sync -f /var")
+    promote("repeated")
+    expect(not site.run(H1, f"find {DATA}/pg_wal/*.history ! -perm -g+r"), "the file's mode has changed")
+    # This commits the file system's journal, and with it the new size of a file whose data is not on disk.
+    site.run(H1, "touch /var/marker && sync /var/marker")
+    site.power_off(H1)
+    site.boot(H1)
+    promote("after-boot")
+    agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
+    histories = position(H1)[1], position(H2)[1]
+    expect(histories[0] == histories[1], f"the replica has another history: {histories}")
+    agent(site, H2, f"follow {H1}")
+
+
+@installs
 def undone_limits(site):
     """`setup` can start a copy that `setup undo` has stopped, also with a lower max_connections."""
     site.prepare()
@@ -303,6 +334,7 @@ STEPS = (
     interrupted,
     synchronous,
     twins,
+    torn_history,
     undone_limits,
     setup_refusals,
     setup_secrets,
