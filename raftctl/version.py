@@ -3,6 +3,6 @@
 Keep this module free of imports: setuptools reads it without importing raftctl.
 """
 
-__version__ = "2.0.0.dev0"
-RELEASE_DATE = "2027-01-04"  # dates the man pages and the Debian package
+__version__ = "2.0.0"
+RELEASE_DATE = "2027-01-08"  # dates the man pages and the Debian package
 FORMAT_LEVEL = 1
