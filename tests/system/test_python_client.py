@@ -61,6 +61,20 @@ def test_items_and_watch_join_the_pages_of_a_long_reply(client):
     assert client.items("long/") == next(client.watch("long/", prefix=True)) == expected
 
 
+def test_a_connection_that_awaits_a_reply_is_not_used_for_another_request(client, monkeypatch):
+    outer, inner = ((key, b"v", client.put(key, "v")) for key in ("outer", "inner"))
+    replies = []
+
+    def ask_first(reader):
+        monkeypatch.undo()
+        replies.append(client.get("inner"))
+        assert replies == [inner]
+        return reader.next_line()
+
+    monkeypatch.setattr(LineReader, "next_line", ask_first)
+    assert client.get("outer") == outer and replies
+
+
 def test_watch_yields_each_state_while_the_client_is_used_for_other_requests(host, client):
     states = client.watch("watched")
     assert next(states) == []
