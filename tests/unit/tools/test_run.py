@@ -3,7 +3,9 @@
 import contextlib
 import importlib.machinery
 import importlib.util
+import itertools
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -150,6 +152,36 @@ def test_full_run_is_parallel_and_fails_if_either_part_fails(tree):
     assert (done.returncode, len(closing)) == (1, 2), done.stdout
     assert closing[0].startswith("1 passed") and closing[1].startswith("1 failed, 1 passed")
     assert last_line(done.stdout).startswith("FAILED: 2 passed, 1 failed, 0 errors, 0 skipped in ")
+
+
+COUNTED = """
+import atexit
+def record(sign):
+    with open({0!r}, "a") as log:
+        log.write(sign)
+record("+")
+atexit.register(record, "-")
+"""
+
+
+def test_one_core_runs_two_parts_at_a_time_and_shows_them_in_order(tree):
+    log = tree.parent / "log"
+    (tree / "tests" / "conftest.py").write_text(COUNTED.format(str(log)))
+    for number in range(4):
+        body = f"def test_it(): assert print('PART', {number})\n"
+        (tree / "tests" / "system" / f"test_{number}.py").write_text(body)
+    core = str(min(os.sched_getaffinity(0)))
+    done = subprocess.run(
+        ["taskset", "-c", core, *command(tree)],
+        env=environment(tree.parent),
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert max(itertools.accumulate(1 if sign == "+" else -1 for sign in log.read_text())) <= 2
+    assert re.findall(r"^PART (.)", done.stdout, re.MULTILINE) == list("0123")
+    assert last_line(done.stdout).startswith("FAILED: 1 passed, 4 failed")
 
 
 def last_line(output):
