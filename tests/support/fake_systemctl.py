@@ -12,7 +12,7 @@ Other files control its behavior:
 - `unresponsive`: systemd responds only after the next `show`, or never with `stays-unresponsive`.
 - `prelude`: shell commands that every call runs first.
 - `type-UNIT`, `parts-UNIT`, `triggers-UNIT`, `triggered-UNIT`: Type, ConsistsOf, Triggers and TriggeredBy.
-- `more-UNIT`: any other properties. `show` prints only those that it is asked for.
+- `more-UNIT`: further properties, or another TimeoutStopUSec. `show` prints only those that it is asked for.
 - `succeeded-INVOCATION`: the fake journalctl has an entry about the success of this run.
 - `log-UNIT`: what the unit has logged.
 - `systemd-run`: shell commands that the fake systemd-run runs after it has recorded its call.
@@ -51,6 +51,7 @@ for unit; do
     kill/*) [ ! -e "empty-$unit" ] || echo "Failed to kill unit $unit: No matching processes to kill" >&2
         echo failed > "$unit" ;;
     show/*) grep -E "^($asked)=|^$" <<END ;;
+TimeoutStopUSec=1min 30s
 $(read_or "more-$unit" Result=success)
 LoadState=$(read_or "load-$unit" loaded)
 ActiveState=$(read_or "$unit" inactive)

@@ -14,6 +14,8 @@ from support.rpc_server import unix
 from raftctl.net.acceptor import CAP, SPARE
 
 LOCK = "raftctl/lock/job"
+# The holder gives up after 0.68 of this, which outlasts the wait for a renewal.
+TTL_S = 1.5 * WAIT_TIMEOUT_S
 
 
 @pytest.mark.parametrize("crowd", ["idle", "watch", "wait"])
@@ -21,7 +23,8 @@ def test_operator_and_lock_holder_get_through(tmp_path, crowd):
     with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster, contextlib.ExitStack() as stack:
         host = cluster.start().leader()
         done = tmp_path / "done"
-        holder = host.spawn("lock", "job", "--", "sh", "-c", 'until [ -e "$0" ]; do sleep 0.2; done', done)
+        job = ("sh", "-c", 'until [ -e "$0" ]; do sleep 0.2; done', done)
+        holder = host.spawn("lock", "--ttl", f"{TTL_S:g}", "job", "--", *job)
         stack.callback(done.touch)
         wait_for(lambda: host.request("get", key=LOCK).get("ok"), "the lock is held")
         version = host.request("watch", key="k")["version"]

@@ -15,13 +15,14 @@ def test_daemons_survive_replacement_of_their_zipapp(tmp_path):
     """Pitfall 10.1: a late import would read the new file at the offsets of the old one."""
     program = str(tmp_path / "raftctl.pyz")
     other = str(tmp_path / "other.pyz")
-    assert raftctl("pack", "-o", program).returncode == 0
-    assert raftctl("pack", "--compile", "-o", other).returncode == 0
+    assert raftctl("pack", "--compile", "-o", program).returncode == 0
+    assert raftctl("pack", "-o", other).returncode == 0
     hook = ["/bin/sh", "-c", "echo $RAFTCTL_EVENT"]
     with Cluster(tmp_path, 3, events={"leader": hook, "follower": hook}) as cluster:
         for host in cluster.hosts:
             host.supervisor = subprocess.Popen(
                 [sys.executable, "-S", program, "-c", host.config, "start"],
+                start_new_session=True,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,

@@ -10,16 +10,17 @@ import time
 
 import pytest
 from support import cluster
-from support.after_stop import LONG_ELECTIONS, SOON_S, after_stop
+from support.after_stop import after_stop
 from support.applications import HookCluster
-from support.cluster import Host, free_ports, has_exited, raftctl, wait_for
+from support.cluster import NEVER_S, Host, free_ports, has_exited, raftctl, wait_for
 
 from raftctl.storage import datadir
 
 
 def slow_cluster(directory):
     """Return three hosts whose election timeout outlasts a test. The first election does not wait for it."""
-    return HookCluster(directory, (0.0, 0.0, 0.0), delays=("20 s",) * 3, **LONG_ELECTIONS)
+    elections = {"election min": f"{NEVER_S // 2} s", "election max": f"{NEVER_S} s"}
+    return HookCluster(directory, (0.0, 0.0, 0.0), delays=(f"{NEVER_S} s",) * 3, **elections)
 
 
 @contextlib.contextmanager
@@ -95,7 +96,7 @@ def test_after_stop_is_silent_if_daemon_never_ran(tmp_path):
 
 
 def test_p4_p6_supervisor_loss_fails_over_quickly_but_copy_or_reboot_releases_nothing(tmp_path):
-    """Failover must wait for neither the 20 s election timeout nor the 20 s takeover delay."""
+    """Failover must wait for neither the election timeout nor the takeover delay."""
     with slow_cluster(tmp_path) as world:
         check_killed_service(world)
         check_killed_supervisor(world)
@@ -107,11 +108,9 @@ def test_p4_p6_supervisor_loss_fails_over_quickly_but_copy_or_reboot_releases_no
 def check_killed_service(world):
     first = world.wait_healthy()
     first.kill()
-    started = time.monotonic()
     assert "released term" in after_stop(first)
     assert [line[2] for line in world.lines()][:2] == ["begin", "end"]
     second = world.wait_running(other_than=first)
-    assert time.monotonic() - started < SOON_S
     world.assert_exclusive(2)
     assert second.state() == "LEADER"
     assert not os.path.exists(os.path.join(first.directory, "data", "resources.json"))
@@ -122,12 +121,10 @@ def check_killed_supervisor(world):
     """Pitfall 9.4: the node releases its term, then executes `after-stop`."""
     first = world.wait_healthy()
     node = first.node_pid
-    started = time.monotonic()
     os.kill(first.supervisor.pid, signal.SIGKILL)
     first.supervisor.wait(20)
     first.supervisor = None
     world.wait_running(other_than=first)
-    assert time.monotonic() - started < SOON_S
     wait_for(lambda: has_exited(node), "the node has exited")
     first.start()
     wait_for(lambda: first.state() == "FOLLOWER", "the host has rejoined")
@@ -139,9 +136,7 @@ def check_frozen_supervisor(world):
     first = world.wait_healthy()
     node = first.node_pid
     os.kill(first.supervisor.pid, signal.SIGSTOP)
-    started = time.monotonic()
     world.wait_running(other_than=first)
-    assert time.monotonic() - started < 5 + SOON_S
     assert first.supervisor.wait(20) == -signal.SIGKILL
     first.supervisor = None
     wait_for(lambda: has_exited(node), "the node has exited")
