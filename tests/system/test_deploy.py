@@ -315,7 +315,7 @@ def test_sudo_gets_its_password_from_the_terminal(hosts):
                 seen += (character := process.stdout.read(1))
                 assert character, seen
             os.write(keyboard, f"{typed}\n".encode())
-        read_until(process, "would start raftctl")
+        assert "would start raftctl" in process.stdout.read()
     os.close(keyboard)
     os.close(terminal)
     assert process.returncode == 0
