@@ -13,7 +13,7 @@ import functools
 import importlib
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Optional, TypeVar
 
-from raftctl.failover.history_entry import HistoryEntry
+from raftctl.failover.notify.history_entry import HistoryEntry
 from raftctl.kv.rules import VALUE_LIMIT
 from raftctl.net.protocol import DEFAULT_ENTRIES, MAX_SWITCHOVER_MS, MAX_TIMEOUT_MS, CommandError
 from raftctl.util import codec

@@ -17,7 +17,7 @@ from raftctl.actions import KeysRequest, StatusRequest
 from raftctl.cli import manual, output
 from raftctl.cli.commands import COMMANDS, CONFIG, NODE, VISIBLE_COMMANDS, Argument
 from raftctl.cli.install import recipe
-from raftctl.failover.event_names import EVENTS, OTHER_SCRIPTS
+from raftctl.failover.notify.event_names import EVENTS, OTHER_SCRIPTS
 from raftctl.util.errors import RaftctlError
 from raftctl.util.exit_status import DONE
 from raftctl.util.node_states import STATES

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from raftctl.cluster.consistency import EVERY_NS
 from raftctl.cluster.networks import Network
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RemoteAction
-from raftctl.cluster.snapshot_schedule import LOG_BYTES
+from raftctl.cluster.store.consistency import EVERY_NS
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RemoteAction
+from raftctl.cluster.store.snapshot_schedule import LOG_BYTES
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.kv.snapshot_format import Image
 from raftctl.raft.inputs import Decision, Timing, View

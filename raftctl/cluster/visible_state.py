@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftctl.cluster.admission import PeerRefusal
 from raftctl.cluster.bootstrap_status import Waiting
-from raftctl.cluster.consistency import Drift
 from raftctl.cluster.hello import ClusterState
 from raftctl.cluster.leader_changes import Election, LeaderChange
-from raftctl.cluster.merge import JoinProgress
-from raftctl.cluster.split_brain import OtherCluster
+from raftctl.cluster.members.merge import JoinProgress
+from raftctl.cluster.peers.admission import PeerRefusal
+from raftctl.cluster.peers.split_brain import OtherCluster
+from raftctl.cluster.store.consistency import Drift
 from raftctl.failover.causes import Cause, Reason, summarize
-from raftctl.failover.events import FenceTarget
+from raftctl.failover.database.rules import ReplicationStatus
 from raftctl.failover.model import ClusterView, FollowerRuns, PeerCopies, Role
-from raftctl.failover.replication import ReplicationStatus
+from raftctl.failover.notify.events import FenceTarget
 from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View

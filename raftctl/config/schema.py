@@ -22,8 +22,8 @@ from raftctl.config.formats import DURATION, ENDPOINT, FLAG, LIST, NUMBER, SIZE,
 from raftctl.config.locate import COMMAND_HOST, SERVICE_NAME
 from raftctl.config.spelling import fold, why_unknown
 from raftctl.config.vips import VirtualAddress
-from raftctl.failover.event_names import EVENTS, FENCE_TEST, FOLLOWER_HOOK, LEGACY_NAMES, PACKET_EVENTS
 from raftctl.failover.model import Script
+from raftctl.failover.notify.event_names import EVENTS, FENCE_TEST, FOLLOWER_HOOK, LEGACY_NAMES, PACKET_EVENTS
 from raftctl.util import addresses, quantities
 from raftctl.util.addresses import Address, canonical, is_wildcard, packed
 from raftctl.util.errors import UsageError, excerpt

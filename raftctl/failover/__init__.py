@@ -2,5 +2,5 @@
 
 `controller.py` is the resource controller. `model.py` has its inputs and outputs, `causes.py` the reason
 codes, `health.py` the failure counts and `journal.py` what survives a crash. The drivers in
-`raftctl.resources` carry out its decisions.
+`raftctl.resources` carry out its decisions, and ask the subpackages about their own subjects.
 """

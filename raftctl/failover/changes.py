@@ -10,7 +10,6 @@ from __future__ import annotations
 import enum
 import itertools
 
-from raftctl.failover import order
 from raftctl.failover.causes import Cause
 from raftctl.failover.model import (
     After,
@@ -25,7 +24,8 @@ from raftctl.failover.model import (
     UnitTrial,
 )
 from raftctl.failover.plan import Plan, plan_changes
-from raftctl.failover.units import is_mount
+from raftctl.failover.units import order
+from raftctl.failover.units.status import is_mount
 from raftctl.util.errors import not_none, require
 from raftctl.util.quantities import MINUTE, SECOND
 

@@ -9,7 +9,7 @@ import enum
 from typing import NamedTuple, Optional, Union
 
 from raftctl.failover.causes import Cause
-from raftctl.failover.units import STOP_LIMIT_NS, KillReason
+from raftctl.failover.units.status import STOP_LIMIT_NS, KillReason
 from raftctl.util.process_id import Group
 from raftctl.util.quantities import SECOND
 
@@ -116,7 +116,7 @@ class Resource(NamedTuple):
 
 
 class FollowerHook(NamedTuple):
-    """How to treat a `follower` hook that stops a service (`follower.py`). The defaults mean no such hook.
+    """How to treat a `follower` hook that stops a service (`follower_hook.py`). The defaults mean none.
 
     It is not part of the `Resource`, so a reload changes it at once, without a restart of the service.
     """
@@ -304,7 +304,7 @@ class Op(enum.Enum):
 
 
 class Copies(NamedTuple):
-    """What a server tells the others about units that run outside raftctl's control (`copies.py`)."""
+    """What a server tells the others about units that run outside raftctl's control (`duplicates.py`)."""
 
     wanted: Optional[tuple[str, ...]] = None
     """The units that the active host is waiting to add; None on any other host."""

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.database import NOT_PROMOTED
+from raftctl.failover.database.scheduler import NOT_PROMOTED
 from raftctl.failover.model import Call, Now, Op
-from raftctl.failover.units import UnitStatus, result_text
+from raftctl.failover.units.status import UnitStatus, result_text
 from raftctl.util.quantities import SECOND
 
 # systemd considers most services started once it has forked them. So a unit's start lasts until it has stayed

@@ -2,8 +2,8 @@
 
 A release reads every level up to its own `FORMAT_LEVEL`, and writes the level recorded in the store, which
 starts at 1. A new release can therefore run alongside the previous one, and be rolled back. Once all members
-are upgraded, `raftctl upgrade --finish` commits a LEVEL entry (cluster/format_upgrade.py) that enables the
-new formats.
+are upgraded, `raftctl upgrade --finish` commits a LEVEL entry (cluster/store/format_upgrade.py) that enables
+the new formats.
 
 To add a format, increment `FORMAT_LEVEL` and write the format only when `Store.level` has reached it.
 """

@@ -1,8 +1,8 @@
 """The replicated failover state: the latest takeover record (P6) and the latest pause.
 
 The record says which host's resources may be running, and how long they may take to stop. The pause says
-whether the cluster is in maintenance mode. cluster/takeover.py and cluster/maintenance.py propose these
-entries.
+whether the cluster is in maintenance mode. cluster/leadership/takeover.py and
+cluster/leadership/maintenance.py propose these entries.
 
 A record can also say that no time is enough, so that its successor *needs proof* (P6.9). Format level 1 has
 no field for that, and limits both durations. So such a record has the longest delay, and `_NO_LIMIT_NS` is

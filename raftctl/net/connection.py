@@ -17,9 +17,9 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftctl.cluster.admission import check_hello
 from raftctl.cluster.hello import PING, Hello
 from raftctl.cluster.networks import Network
+from raftctl.cluster.peers.admission import check_hello
 from raftctl.net.acceptor import shutdown
 from raftctl.net.dialing import (
     STALL_CHECK_S,

@@ -18,9 +18,9 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Callable, NamedTuple
 
-from raftctl.cluster.admission import SUPERSEDED, PeerRefusalCode
 from raftctl.cluster.hello import SECOND_ADDRESS, Announcement, Hello
 from raftctl.cluster.networks import Network
+from raftctl.cluster.peers.admission import SUPERSEDED, PeerRefusalCode
 from raftctl.cluster.records import encode_record
 from raftctl.net.connection import Link, PeerConnection
 from raftctl.net.dialing import STALL_CHECK_S, DialFailure, classify, describe

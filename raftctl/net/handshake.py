@@ -20,9 +20,10 @@ import threading
 import time
 from typing import TYPE_CHECKING, Callable, NamedTuple, Optional, Union
 
-from raftctl.cluster import admission, hello
-from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode, SeenPeers
+from raftctl.cluster import hello
 from raftctl.cluster.hello import Hello
+from raftctl.cluster.peers import admission
+from raftctl.cluster.peers.admission import PeerRefusal, PeerRefusalCode, SeenPeers
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.net import frames
 from raftctl.net.acceptor import is_readable

@@ -14,7 +14,6 @@ import time
 from collections import deque
 from typing import Any, Callable, NamedTuple
 
-from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode, check_hello
 from raftctl.cluster.hello import (
     NOTICE,
     PEER,
@@ -27,6 +26,7 @@ from raftctl.cluster.hello import (
     Hello,
 )
 from raftctl.cluster.networks import Network
+from raftctl.cluster.peers.admission import PeerRefusal, PeerRefusalCode, check_hello
 from raftctl.cluster.records import decode_record
 from raftctl.net.acceptor import (
     CAP,

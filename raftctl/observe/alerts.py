@@ -1,8 +1,10 @@
-"""Reduces a reply to `status` to the observation from which `failover/alerts.py` decides what to report."""
+"""Reduces a reply to `status` to the observation that `failover/notify/alerts.py` decides on."""
 
 from __future__ import annotations
 
-from raftctl.failover.alerts import (
+from raftctl.failover.causes import Reason
+from raftctl.failover.model import Role, State
+from raftctl.failover.notify.alerts import (
     DELAYED_NS,
     EVERY_MEMBER,
     OUTAGE_NS,
@@ -14,8 +16,6 @@ from raftctl.failover.alerts import (
     StatusObservation,
     Subject,
 )
-from raftctl.failover.causes import Reason
-from raftctl.failover.model import Role, State
 from raftctl.observe import summary
 from raftctl.observe.problems import Alerting, ProblemCode, ProblemReport
 from raftctl.observe.report import StatusReply, find_member

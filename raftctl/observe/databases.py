@@ -1,6 +1,7 @@
 """What `status` says about a replicated database (P10): each server's row, its wording, and its problems.
 
-The node has decided who is fit (`failover/replication.py`). These functions only explain that, and are pure.
+The node has decided who is fit (`failover/database/rules.py`). These functions only explain that, and are
+pure.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
-from raftctl.failover.replication import (
+from raftctl.failover.database.rules import (
     EMPTY,
     DatabaseActivity,
     DatabaseRole,

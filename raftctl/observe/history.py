@@ -16,14 +16,14 @@ from typing import Callable, NamedTuple
 from raftctl.cluster.leader_changes import Downtime, Election, LeaderChange
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.failover.causes import Cause, Reason, describe, summarize
-from raftctl.failover.history_entry import (
+from raftctl.failover.model import Emergency, Report, State
+from raftctl.failover.notify.history_entry import (
     ANNOUNCED_EVENTS,
     BY_SUPERVISOR,
     PROGRAM_EVENTS,
     HistoryEntry,
     HistoryEvent,
 )
-from raftctl.failover.model import Emergency, Report, State
 from raftctl.observe.leaderships import Leaderships, Tenure
 from raftctl.observe.summary import describe_downtime
 from raftctl.raft.configuration import Configuration

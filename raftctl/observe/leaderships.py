@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Optional
 
-from raftctl.failover.history_entry import LEADERSHIP_EVENTS, HistoryEntry, HistoryEvent
+from raftctl.failover.notify.history_entry import LEADERSHIP_EVENTS, HistoryEntry, HistoryEvent
 
 LEADERSHIPS_LIMIT = 200
 WHILE_DOWN = "while this node was down; time and cause unknown"

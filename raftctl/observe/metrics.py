@@ -9,9 +9,9 @@ import contextlib
 from collections.abc import Mapping
 from typing import Callable, NamedTuple
 
-from raftctl.failover.checks import Verdict
+from raftctl.failover.checks.verdict import Verdict
+from raftctl.failover.database.rules import DatabaseRole
 from raftctl.failover.model import State
-from raftctl.failover.replication import DatabaseRole
 from raftctl.kv.jobs import JOB_PREFIX, JobRecord
 from raftctl.kv.records import parse_record
 from raftctl.observe.history import was_lost

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from raftctl.failover.causes import Reason
-from raftctl.failover.checks import Verdict
+from raftctl.failover.checks.verdict import Verdict
 from raftctl.failover.model import Eligibility, State
 from raftctl.observe.report import MemberRow, StatusReply
 from raftctl.storage.side_files import RestartRecord

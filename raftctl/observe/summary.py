@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftctl.failover.causes import Reason
-from raftctl.failover.event_names import LEADER_HOOK
 from raftctl.failover.model import State
+from raftctl.failover.notify.event_names import LEADER_HOOK
 from raftctl.ipc import LeadState
 from raftctl.observe import databases
 from raftctl.observe.outage import find_stopped

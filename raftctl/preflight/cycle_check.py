@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
-from raftctl.failover.order import find_earlier
-from raftctl.failover.units import Statuses, UnitStatus
+from raftctl.failover.units.order import find_earlier
+from raftctl.failover.units.status import Statuses, UnitStatus
 from raftctl.preflight.site import Hazard, Manager, Site
 from raftctl.resources.systemd.dropins import LATE_TARGETS
 

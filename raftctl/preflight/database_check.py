@@ -8,11 +8,11 @@ import subprocess
 from collections.abc import Iterator
 
 from raftctl.config.schema import NodeConfig, Replication
-from raftctl.failover.database import Verb, VerbRun
-from raftctl.failover.events import Facts
-from raftctl.failover.replication import parse_position
+from raftctl.failover.database.rules import parse_position
+from raftctl.failover.database.scheduler import Verb, VerbRun
+from raftctl.failover.notify.events import Facts
 from raftctl.preflight.site import Hazard, Manager, Site
-from raftctl.resources.database import prepare_verb
+from raftctl.resources.database.driver import prepare_verb
 from raftctl.resources.process import resolve
 from raftctl.util.quantities import SECOND
 

@@ -6,8 +6,8 @@ import os
 import re
 from collections.abc import Iterator, Sequence
 
-from raftctl.failover.shared_disks import find_earlier_mounts, is_disk, is_shareable
-from raftctl.failover.units import Statuses
+from raftctl.failover.units.shared_disks import find_earlier_mounts, is_disk, is_shareable
+from raftctl.failover.units.status import Statuses
 from raftctl.preflight.site import Hazard, Site
 from raftctl.preflight.unit_view import UnitView
 from raftctl.util.errors import RaftctlError

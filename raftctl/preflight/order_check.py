@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 
-from raftctl.failover import order
+from raftctl.failover.units import order
 from raftctl.preflight.site import Hazard, Site
 from raftctl.resources.settings import configured_resources
 

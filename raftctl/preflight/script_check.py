@@ -14,9 +14,9 @@ from typing import NamedTuple
 from raftctl.config.interpreter import NoInterpreter, read_interpreter, script_argv
 from raftctl.config.permissions import require_trusted_script, trace_path
 from raftctl.config.schema import NodeConfig
-from raftctl.failover import monitors
-from raftctl.failover.event_names import FENCE_TEST, FOLLOWER_HOOK, LEADER_HOOK, MONITOR
+from raftctl.failover.checks import monitors
 from raftctl.failover.model import DATABASE, Report, Script, State
+from raftctl.failover.notify.event_names import FENCE_TEST, FOLLOWER_HOOK, LEADER_HOOK, MONITOR
 from raftctl.ipc import UnusableScripts
 from raftctl.net.permissions import user_name
 from raftctl.resources.context import NodeContext

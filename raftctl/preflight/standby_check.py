@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from raftctl.config.command_line import SERVICE_PATH
 from raftctl.config.schema import NodeConfig
-from raftctl.failover import order
-from raftctl.failover.units import Statuses
+from raftctl.failover.units import order
+from raftctl.failover.units.status import Statuses
 from raftctl.preflight.unit_check import find_unmet
 from raftctl.preflight.unit_view import UnitQueryError, UnitView
 from raftctl.resources.systemd.systemctl import find_starts

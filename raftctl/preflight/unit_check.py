@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.units import ONESHOT_HINT, Statuses, is_mount
+from raftctl.failover.units.status import ONESHOT_HINT, Statuses, is_mount
 from raftctl.observe.problems import Problem, ProblemCode, join_names
 from raftctl.preflight.site import Hazard, Site
 from raftctl.preflight.unit_view import SYSTEM_TARGETS, UnitQueryError, UnitView

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.units import Statuses, UnitStatus
+from raftctl.failover.units.status import Statuses, UnitStatus
 from raftctl.resources.systemd import dropins
 from raftctl.resources.systemd.systemctl import (
     query,

@@ -6,7 +6,7 @@ import os
 from typing import Callable
 
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.units import CleanupState, UnitStatus
+from raftctl.failover.units.status import CleanupState, UnitStatus
 from raftctl.preflight.site import Site
 from raftctl.resources.settings import follower_hook
 

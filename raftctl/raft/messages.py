@@ -4,7 +4,7 @@ A member is identified by its *instance*, a short ASCII id created with its data
 unsigned, terms and indexes start at 1, and durations are in ns.
 
 Decoders check every number against its `Bound` and every id with `is_id`, so the core sees only plausible
-values. Checks that depend on the receiver's state are in cluster/validation.py.
+values. Checks that depend on the receiver's state are in cluster/peers/validation.py.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Entry(NamedTuple):
     """A log entry.
 
     `kind` determines the format of `body`. COMMAND, TAKEOVER and LEVEL are defined in `kv/`, and
-    CONFIGURATION in `configuration.py`. NOOP and COMPARISON (cluster/consistency.py) have no body.
+    CONFIGURATION in `configuration.py`. NOOP and COMPARISON (cluster/store/consistency.py) have no body.
     """
 
     term: int

@@ -1,4 +1,4 @@
-"""Runs the `alert` command of one node. `failover/alerts.py` decides when, and with what report.
+"""Runs the `alert` command of one node. `failover/notify/alerts.py` decides when, and with what report.
 
 The supervisor asks its node for observations, and keeps the state, so that it outlives a node process.
 Resources, hooks and the shutdown never wait for the command.
@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 
 from raftctl import ipc
-from raftctl.failover.alerts import Alerts, StatusObservation
-from raftctl.failover.event_names import ALERT
+from raftctl.failover.notify.alerts import Alerts, StatusObservation
+from raftctl.failover.notify.event_names import ALERT
 from raftctl.resources.context import NodeContext
 from raftctl.resources.environment import alert_environment, indent_tildes
 from raftctl.resources.lease import LeaseWatch

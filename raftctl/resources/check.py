@@ -14,12 +14,12 @@ from collections.abc import Sequence
 from typing import Callable
 
 from raftctl.config.schema import Check
-from raftctl.failover import monitors
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.checks import CheckReport, CheckStatus, Result, Verdict
-from raftctl.failover.event_names import CHECK, MONITOR
+from raftctl.failover.checks import monitors
+from raftctl.failover.checks.trials import Trials
+from raftctl.failover.checks.verdict import CheckReport, CheckStatus, Result, Verdict
 from raftctl.failover.model import Change, ChangeState, Fault, HealthChanged, Report, State, TrialsChanged
-from raftctl.failover.trials import Trials
+from raftctl.failover.notify.event_names import CHECK, MONITOR
 from raftctl.ipc import MonitorVerdict
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Post

@@ -14,7 +14,7 @@ from typing import Callable, TypeVar
 
 from raftctl import ipc
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.history_entry import HistoryEvent
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.lease_state import GROUPS_LIMIT, LeaseState
 from raftctl.util import process_groups
 from raftctl.util.event_loop import Loop, Timer

@@ -15,7 +15,7 @@ from typing import Callable, Optional
 
 from raftctl.config.schema import CHECK_INTERVAL_NS, FALL, RISE
 from raftctl.failover.causes import Cause, Reason, describe
-from raftctl.failover.checks import CheckStatus, Result, Verdict
+from raftctl.failover.checks.verdict import CheckStatus, Result, Verdict
 from raftctl.failover.model import HealthChanged
 from raftctl.ipc import DiskStalled
 from raftctl.resources.context import NodeContext

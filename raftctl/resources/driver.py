@@ -8,8 +8,8 @@ from typing import Callable
 
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason, describe
-from raftctl.failover.events import Facts
 from raftctl.failover.model import Call, Completed, Emergency, Event, Op
+from raftctl.failover.notify.events import Facts
 from raftctl.resources.lease import LeaseWatch
 from raftctl.util import node_states
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from raftctl.failover.alerts import AlertMessage
-from raftctl.failover.event_names import ALERT
-from raftctl.failover.events import Facts, HookInput
+from raftctl.failover.notify.alerts import AlertMessage
+from raftctl.failover.notify.event_names import ALERT
+from raftctl.failover.notify.events import Facts, HookInput
 
 # systemd sets these for the supervisor; its children must not notify systemd in its place.
 _NOT_INHERITED = (

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftctl.failover.events import SECOND_QUEUE, Changes, EventQueue, Facts, HookEvent
 from raftctl.failover.model import RETRY_DELAY_NS, Report, Script
+from raftctl.failover.notify.events import SECOND_QUEUE, Changes, EventQueue, Facts, HookEvent
 from raftctl.resources.context import NodeContext
 from raftctl.resources.process import GRACE_NS, HookRunner, Outcome
 from raftctl.util.errors import not_none

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, describe
-from raftctl.failover.event_names import MONITOR
+from raftctl.failover.notify.event_names import MONITOR
 from raftctl.failover.starts import StartTracker, StartVerdict
 from raftctl.resources.context import NodeContext
 from raftctl.resources.output import shown_line

@@ -1,6 +1,6 @@
 """Runs the fence hook, which powers off a host whose resources are not known to have stopped (P6).
 
-The node names that host (`FenceTarget`); see cluster/takeover.py. Exit status 0 means that
+The node names that host (`FenceTarget`); see cluster/leadership/takeover.py. Exit status 0 means that
 the host is definitely off (`ipc.FenceResult`). A script that fails is retried with backoff.
 
 Fencing cannot be undone, and the target may soon lead again. So the script starts only under this node's
@@ -11,11 +11,11 @@ its successor.
 from __future__ import annotations
 
 from raftctl import ipc
-from raftctl.failover.event_names import FENCE
-from raftctl.failover.events import FenceTarget
 from raftctl.failover.health import backoff_ns
-from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Script
+from raftctl.failover.notify.event_names import FENCE
+from raftctl.failover.notify.events import FenceTarget
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.resources.context import NodeContext
 from raftctl.resources.lease import LEASE_EXPIRED_TEXT, LeaseWatch
 from raftctl.resources.process import HookRunner, Outcome

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Callable
 
-from raftctl.failover.events import Facts
+from raftctl.failover.notify.events import Facts
 from raftctl.ipc import StateChanged
 from raftctl.lease_state import LeaseState
 from raftctl.util import clock, node_states

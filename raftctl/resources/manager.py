@@ -17,15 +17,15 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.controller import Controller
-from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.journal import encode_journal, parse_journal
 from raftctl.failover.model import Journal, Kind, Now, Report
 from raftctl.failover.notices import encode_notice
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.failover.watchdog import describe_reboot
 from raftctl.resources import watchdog_device
 from raftctl.resources.context import NodeContext
-from raftctl.resources.database import DatabaseDriver
-from raftctl.resources.database_file import DatabaseFile
+from raftctl.resources.database.driver import DatabaseDriver
+from raftctl.resources.database.local_data import DatabaseFile
 from raftctl.resources.disk import ProbeDisk, probe_disk
 from raftctl.resources.driver import Driver, Post
 from raftctl.resources.emergency import EmergencyFile
@@ -37,8 +37,8 @@ from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd.driver import UnitDriver
 from raftctl.resources.systemd.exits import ExitWatch
 from raftctl.resources.systemd.guards import StartFlag
-from raftctl.resources.systemd.lease_file import LeaseFile
-from raftctl.resources.systemd.renewal import LeaseRenewal
+from raftctl.resources.systemd.keeper_file import LeaseFile
+from raftctl.resources.systemd.keeper_renewal import LeaseRenewal
 from raftctl.resources.vip.driver import VipDriver
 from raftctl.resources.vip.probe import ProbeVips, probe_vips
 from raftctl.storage.datadir import JOURNAL_FILE

@@ -24,8 +24,8 @@ from typing import Callable, NamedTuple
 
 from raftctl import ipc
 from raftctl.config import interpreter, permissions
-from raftctl.failover.events import Facts, HookInput
 from raftctl.failover.model import Script
+from raftctl.failover.notify.events import Facts, HookInput
 from raftctl.resources.context import NodeContext
 from raftctl.resources.environment import hook_environment, hook_input
 from raftctl.resources.output import Output, ProgramOutput, shown_line

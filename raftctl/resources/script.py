@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from raftctl import ipc
 from raftctl.failover.causes import Cause, Reason, summarize
-from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK
-from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Call, Completed, Exited, HealthChanged, Kind, Op, Spawned
+from raftctl.failover.notify.event_names import FOLLOWER_HOOK, LEADER_HOOK
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post, stop_facts
 from raftctl.resources.lease import LeaseWatch

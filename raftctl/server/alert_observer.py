@@ -6,7 +6,7 @@ import logging
 import time
 from typing import Callable
 
-from raftctl.failover.alerts import StatusObservation
+from raftctl.failover.notify.alerts import StatusObservation
 from raftctl.observe.alerts import to_observation
 from raftctl.observe.report import StatusReply
 from raftctl.util import clock

@@ -37,9 +37,9 @@ from raftctl.actions import (
     authorize,
     decode_value,
 )
-from raftctl.cluster.key_changes import KeyRange
-from raftctl.cluster.requests import RequestKind
-from raftctl.failover.history_entry import HistoryEvent
+from raftctl.cluster.store.key_changes import KeyRange
+from raftctl.cluster.store.requests import RequestKind
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.kv import command_format, rules
 from raftctl.kv.state_machine import Store
 from raftctl.net import rpc
@@ -57,7 +57,7 @@ from raftctl.observe.report import StateReply, StatusReply
 from raftctl.server.admin import AdminHandlers, ClusterJoiner, DrainHandlers, PauseHandlers
 from raftctl.server.config_requests import ConfigHandlers
 from raftctl.server.doctor import examine_cluster
-from raftctl.server.fence_test import FenceTestHandlers
+from raftctl.server.fence_requests import FenceTestHandlers
 from raftctl.server.inbox import Inbox, PendingRequests
 from raftctl.server.node_handle import NodeHandle
 from raftctl.server.peer_calls import REPORT_TIMEOUT_S, STATUS, fetch_reports

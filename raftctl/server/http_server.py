@@ -16,7 +16,7 @@ import time
 from http import HTTPStatus
 from typing import Callable, NamedTuple, Optional
 
-from raftctl.cluster.key_changes import KeyRange
+from raftctl.cluster.store.key_changes import KeyRange
 from raftctl.config.schema import NodeConfig
 from raftctl.kv.jobs import JOB_PREFIX
 from raftctl.net import sockets as listening_sockets

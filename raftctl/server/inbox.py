@@ -20,7 +20,7 @@ from typing import Callable, Generic, NamedTuple, TypeVar, Union
 
 from raftctl.cluster.hello import Hello
 from raftctl.cluster.node import Node
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.net.protocol import CommandError
 from raftctl.net.rpc import EXPIRY_S, Pending, SendReply
 from raftctl.util.clock import random_fraction

@@ -18,14 +18,14 @@ import time
 from typing import Any, Callable
 
 from raftctl import ipc
-from raftctl.cluster.consistency import Digest
 from raftctl.cluster.networks import Network
 from raftctl.cluster.node import Node
 from raftctl.cluster.ports import Identity
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RemoteAction
+from raftctl.cluster.store.consistency import Digest
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RemoteAction
 from raftctl.cluster.visible_state import NodeStatus
-from raftctl.failover.events import FenceTarget
-from raftctl.failover.replication import ReplicationView
+from raftctl.failover.database.rules import ReplicationView
+from raftctl.failover.notify.events import FenceTarget
 from raftctl.lease_state import LeaseState, PublishedLease
 from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer, ForeignClusterSeen
 from raftctl.net.listener import FrameIn
@@ -34,7 +34,7 @@ from raftctl.observe.metrics import Counters
 from raftctl.raft.configuration import Configuration, Member
 from raftctl.raft.inputs import LEADER, Decision, DiskSpace, Persisted, View
 from raftctl.raft.messages import ORIGIN, UNLIMITED
-from raftctl.resources.systemd.lease_file import LeaseEndWriter
+from raftctl.resources.systemd.keeper_file import LeaseEndWriter
 from raftctl.server.api import CommandHandlers
 from raftctl.server.inbox import DiskSpaceChanged, Expiry, Inbox, NodeCall, PeerDialed, Wake
 from raftctl.server.node_handle import NodeHandle

@@ -20,11 +20,11 @@ from collections.abc import Mapping, Sequence
 from typing import Callable, TypeVar
 
 from raftctl import ipc
-from raftctl.cluster.bootstrap import Bootstrap
 from raftctl.cluster.bootstrap_status import Waiting, WaitingFor
 from raftctl.cluster.hello import PEER, VERSION, Hello
-from raftctl.cluster.leadership import RESIGN_NS
-from raftctl.cluster.merge import advertised
+from raftctl.cluster.leadership.role import RESIGN_NS
+from raftctl.cluster.members.bootstrap import Bootstrap
+from raftctl.cluster.members.merge import advertised
 from raftctl.cluster.networks import Network
 from raftctl.cluster.node import Node
 from raftctl.cluster.ports import Identity, NodeSettings, Ports
@@ -33,11 +33,11 @@ from raftctl.config.own_address import assume
 from raftctl.config.reloading import deserialize, reread, update
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason, summarize
-from raftctl.failover.checks import CheckReport
-from raftctl.failover.history_entry import BY_SUPERVISOR, HistoryEvent
+from raftctl.failover.checks.verdict import CheckReport
+from raftctl.failover.database.rules import DatabaseReport
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import Report
-from raftctl.failover.replication import DatabaseReport
+from raftctl.failover.notify.history_entry import BY_SUPERVISOR, HistoryEvent
 from raftctl.lease_state import LeaseState
 from raftctl.net.acceptor import PartialMessages
 from raftctl.net.dialer import JOINING_BACKOFF_S, MAX_BACKOFF_S, SILENT_ELECTIONS, Dialer
@@ -50,14 +50,14 @@ from raftctl.raft.core import Core
 from raftctl.raft.inputs import Persisted, Timing
 from raftctl.raft.messages import EligibilityReport
 from raftctl.resources.process import exit_text
-from raftctl.resources.systemd.lease_file import LeaseEndWriter, LeaseFile
+from raftctl.resources.systemd.keeper_file import LeaseEndWriter, LeaseFile
 from raftctl.resources.systemd.systemctl import shutdown_reason
 from raftctl.server import supervisor_channel
 from raftctl.server.admin import AcceptedJoin, ClusterJoiner
 from raftctl.server.alert_observer import AlertObserver
 from raftctl.server.api import CommandHandlers
 from raftctl.server.doctor import DOCTOR, DoctorReporter
-from raftctl.server.fence_test import FENCE_TOPIC, find_targets
+from raftctl.server.fence_requests import FENCE_TOPIC, find_targets
 from raftctl.server.file_listing import FileLister
 from raftctl.server.inbox import DiskSpaceChanged, Inbox, NodeCall, PeerDialed, Wake
 from raftctl.server.last_run import LastRunRecorder

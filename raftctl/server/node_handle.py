@@ -7,15 +7,15 @@ import time
 from typing import Callable, TypeVar
 
 from raftctl import ipc
-from raftctl.cluster.applier import Copy
 from raftctl.cluster.bootstrap_status import BootstrapRefusal
 from raftctl.cluster.leader_changes import LeaderChange
 from raftctl.cluster.node import Node
 from raftctl.cluster.ports import Identity
+from raftctl.cluster.store.applier import Copy
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import summarize
-from raftctl.failover.checks import CheckReport, CheckStatus
+from raftctl.failover.checks.verdict import CheckReport, CheckStatus
 from raftctl.failover.model import Report
 from raftctl.kv.state_machine import Store
 from raftctl.net.protocol import CommandError

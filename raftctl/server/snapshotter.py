@@ -12,7 +12,7 @@ import threading
 from collections.abc import Generator
 from typing import Callable, NamedTuple
 
-from raftctl.cluster.consistency import Digest
+from raftctl.cluster.store.consistency import Digest
 from raftctl.kv.snapshot_format import Image
 from raftctl.raft.messages import Install, SnapshotMark
 from raftctl.raft.snapshot_transfer import CHUNK_BYTES

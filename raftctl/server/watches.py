@@ -11,8 +11,8 @@ import time
 from typing import Callable, NamedTuple
 
 from raftctl.actions import TOO_MANY_WATCHERS, WatchRequest
-from raftctl.cluster.key_changes import Ages, KeyRange
 from raftctl.cluster.node import Node
+from raftctl.cluster.store.key_changes import Ages, KeyRange
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
 from raftctl.server.inbox import Inbox, NodeCall

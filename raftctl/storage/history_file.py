@@ -11,7 +11,7 @@ import json
 import os
 from collections.abc import Sequence
 
-from raftctl.failover.history_entry import PROGRAM_EVENTS, HistoryEntry
+from raftctl.failover.notify.history_entry import PROGRAM_EVENTS, HistoryEntry
 from raftctl.util import codec
 from raftctl.util.fs import open_regular, write_atomic
 from raftctl.util.strict_json import parse_object

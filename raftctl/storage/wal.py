@@ -4,7 +4,7 @@ A batch of entries is one record, one write and one fdatasync, and nothing that 
 earlier (P3). The next fixed-size segment is preallocated while the current one fills, so a full disk is
 detected before a vote has to be written.
 
-See wal_records.py for the format, wal_recovery.py for replay and cluster/group_commit.py for batching.
+See wal_records.py for the format, wal_recovery.py for replay and cluster/store/group_commit.py for batching.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ from raftctl.resources.disk import DiskCheck, WriteCheck
 from raftctl.resources.event_hooks import EventHooks
 from raftctl.resources.failed_starts import FailedStarts
 from raftctl.resources.fence import Fence
-from raftctl.resources.fence_test import FenceTester
+from raftctl.resources.fence_tester import FenceTester
 from raftctl.resources.file_watch import FileWatch
 from raftctl.resources.lead import CommandDriver
 from raftctl.resources.lease import LeaseWatch

@@ -15,8 +15,8 @@ import socket
 from collections.abc import Iterator, Sequence
 from typing import Any, Callable, NamedTuple
 
-from raftctl.cluster import admission
 from raftctl.cluster.hello import NOTICE, RAFT, SUPERVISOR, VERSION, Hello
+from raftctl.cluster.peers import admission
 from raftctl.config.schema import NodeConfig
 from raftctl.ipc import PeerEndpoint
 from raftctl.net import frames

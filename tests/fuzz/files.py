@@ -24,11 +24,11 @@ from fuzz.samples import ADDRESS, CLUSTER_ID, ENTRIES, INSTANCE, MARK, MEMBERS, 
 from raftctl.cli.cluster import history
 from raftctl.cli.data import inspect
 from raftctl.cli.install import unit_file
-from raftctl.cluster import admission
+from raftctl.cluster.peers import admission
 from raftctl.config import installed_unit, interpreter, loader, locate, own_address, secret_file
 from raftctl.failover import journal, model
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
+from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
 from raftctl.ipc import PeerEndpoint
 from raftctl.raft.messages import ORIGIN, HardState, Write
 from raftctl.server.startup import open_data

@@ -24,14 +24,16 @@ from support.keys import KEY_A, KEY_B, write_secret
 from fuzz.mutators import mutate, mutate_bytes, mutate_one, mutations_of
 from fuzz.samples import ADDRESS, CLUSTER_ID, ENTRIES, INSTANCE, MARK, MEMBERS, PAUSE, PUT, STORE, as_json
 from raftctl import actions, ipc
-from raftctl.cluster import consistency, hello, membership, requests
-from raftctl.cluster.admission import PeerRefusalCode
+from raftctl.cluster import hello
+from raftctl.cluster.database.position_exchange import PositionFrame
 from raftctl.cluster.leader_changes import Election, LeaderChange, encode_elections
-from raftctl.cluster.maintenance import encode_pause_request
-from raftctl.cluster.position_exchange import PositionFrame
+from raftctl.cluster.leadership.maintenance import encode_pause_request
+from raftctl.cluster.leadership.switchover import encode_transfer
+from raftctl.cluster.members import membership
+from raftctl.cluster.peers.admission import PeerRefusalCode
 from raftctl.cluster.records import encode_record
-from raftctl.cluster.requests import NodeResponse, RemoteAction, RemoteActionKind, RequestKind
-from raftctl.cluster.switchover import encode_transfer
+from raftctl.cluster.store import consistency, requests
+from raftctl.cluster.store.requests import NodeResponse, RemoteAction, RemoteActionKind, RequestKind
 from raftctl.config.locate import lead_socket
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Copies, Notice

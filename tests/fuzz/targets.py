@@ -11,8 +11,8 @@ from support.keys import KEY_B
 from fuzz import files, listeners
 from fuzz.listeners import Daemon, send_to
 from fuzz.mutators import Generator, mutations_of
-from raftctl.cluster.consistency import read_digest
-from raftctl.cluster.membership import decode_join_reply
+from raftctl.cluster.members.membership import decode_join_reply
+from raftctl.cluster.store.consistency import read_digest
 from raftctl.util.errors import ProtocolError
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Callable
 
 from raftctl.cluster.networks import Network
-from raftctl.failover.database import LocalData
+from raftctl.failover.database.scheduler import LocalData
 from raftctl.resources.process import Outcome
 from raftctl.util.quantities import MILLISECOND
 from simulation.databases import Steps, VerbFailed
@@ -70,7 +70,7 @@ class AgentProcess:
 
 
 class DataFile:
-    """Replaces `raftctl.resources.database_file.DatabaseFile`. It shares the faults of the journal."""
+    """Replaces `raftctl.resources.database.local_data.DatabaseFile`. It shares the faults of the journal."""
 
     def __init__(self, loop: Loop, data_dir: str) -> None:
         self._loop = loop

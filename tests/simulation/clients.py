@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.kv.command_format import encode_delete, encode_put
 from raftctl.util.error_codes import ErrorCode
 from simulation.leases import Confirmed

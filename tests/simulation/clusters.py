@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftctl.cluster.requests import apply_entry
+from raftctl.cluster.store.requests import apply_entry
 from raftctl.kv.snapshot_format import Contents
 from raftctl.kv.state_machine import Store
 from raftctl.raft.messages import ORIGIN, Entry, Position

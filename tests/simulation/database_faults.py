@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Callable
 
-from raftctl.failover.database import LocalData
+from raftctl.failover.database.scheduler import LocalData
 from raftctl.util.quantities import MILLISECOND
 from simulation import shutdowns
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Callable
 
-from raftctl.cluster.requests import RequestKind
-from raftctl.cluster.takeover import STOPPING_TTL_NS
+from raftctl.cluster.leadership.takeover import STOPPING_TTL_NS
+from raftctl.cluster.store.requests import RequestKind
 from raftctl.failover.model import DATABASE, Emergency, Kind, Resource, State
 from raftctl.resources.settings import configured_resources
 from raftctl.resources.systemd.guards import FlagState

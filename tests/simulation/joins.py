@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from support.fake_disk import Died
 
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.kv.command_format import encode_put
 from raftctl.storage.side_files import JoinTarget, write_join_target
 from raftctl.util.errors import DiskError

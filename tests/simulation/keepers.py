@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from raftctl.failover.model import DATABASE
-from raftctl.failover.unit_lease import Terms
+from raftctl.failover.units.keeper_terms import Terms
 from raftctl.resources.systemd.guards import FlagState
 from simulation.agents import AgentProcess
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Callable
 
-from raftctl.cluster.requests import RequestKind
+from raftctl.cluster.store.requests import RequestKind
 from raftctl.failover.model import State
 from raftctl.util.quantities import MILLISECOND, SECOND
 from simulation import faults, transfers

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Callable
 
-from raftctl.failover.events import HookInput
+from raftctl.failover.notify.events import HookInput
 from raftctl.resources.lead import CommandDriver
 from raftctl.resources.lead_process import Phase
 from raftctl.util.process_id import Group

@@ -1,7 +1,7 @@
 """The acknowledged writes to a replicated database, and the checks for P10.
 
 The checks see only what the databases hold and what the faults have done. They use neither the rules in
-`raftctl.failover.replication` nor the record that those keep.
+`raftctl.failover.database.rules` nor the record that those keep.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftctl.cluster.admission import EXCLUSION_CODES, PeerRefusalCode
 from raftctl.cluster.hello import REFUSED, Hello
+from raftctl.cluster.peers.admission import EXCLUSION_CODES, PeerRefusalCode
 
 if TYPE_CHECKING:
     from simulation.node import Process

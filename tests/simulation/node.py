@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from support.fake_disk import Died
 
-from raftctl.cluster.admission import PeerRefusalCode
-from raftctl.cluster.bootstrap import Bootstrap
 from raftctl.cluster.hello import NOTICE, PEER, RAFT, VERSION, Hello
-from raftctl.cluster.merge import advertised
+from raftctl.cluster.members.bootstrap import Bootstrap
+from raftctl.cluster.members.merge import advertised
 from raftctl.cluster.networks import Network
 from raftctl.cluster.node import Node
+from raftctl.cluster.peers.admission import PeerRefusalCode
 from raftctl.cluster.ports import Identity, NodeSettings, Ports
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import STORE_LIMIT
 from raftctl.failover.causes import Reason
@@ -27,7 +27,7 @@ from raftctl.raft.core import Core
 from raftctl.raft.inputs import LEADER, Decision, DiskSpace, View
 from raftctl.raft.messages import UNLIMITED, EligibilityReport, Install, SnapshotMark
 from raftctl.raft.wire_format import decode_message
-from raftctl.resources.systemd.lease_file import LeaseEndWriter
+from raftctl.resources.systemd.keeper_file import LeaseEndWriter
 from raftctl.server.startup import open_data
 from raftctl.storage.datadir import open_directory, switch_instance
 from raftctl.storage.side_files import read_join_target, remove_join_target

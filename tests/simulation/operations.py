@@ -14,8 +14,8 @@ from support.fake_disk import Died
 from raftctl.cli.data import recover
 from raftctl.cli.data.backup import NO_DATA
 from raftctl.cli.data.recover import check_recovery, find_members, longest_lease_ns
-from raftctl.cluster.membership import encode_removal
-from raftctl.cluster.requests import NodeRequest, RequestKind
+from raftctl.cluster.members.membership import encode_removal
+from raftctl.cluster.store.requests import NodeRequest, RequestKind
 from raftctl.failover.causes import Reason
 from raftctl.kv.snapshot_format import load
 from raftctl.kv.state_machine import Store

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Callable
 
 from raftctl.cluster.hello import PEER, RAFT, Hello
-from raftctl.cluster.takeover import ORPHANED_TTL_NS
+from raftctl.cluster.leadership.takeover import ORPHANED_TTL_NS
 from raftctl.failover.journal import parse_journal
 from raftctl.failover.model import Notice, Recover
 from raftctl.raft.messages import Message, Release, TimeoutNow

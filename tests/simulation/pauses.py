@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftctl.cluster.maintenance import encode_pause_request
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
+from raftctl.cluster.leadership.maintenance import encode_pause_request
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.failover.model import State
 from raftctl.kv.takeover_record import encode_pause
 from raftctl.raft.inputs import LEADER

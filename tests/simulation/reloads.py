@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Callable
 
-from raftctl.cluster.requests import RequestKind
+from raftctl.cluster.store.requests import RequestKind
 from raftctl.config.schema import Check
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import ChangeAction, ChangeState, Report, State

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Callable
 
-from raftctl.cluster.choices import encode_choice
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
+from raftctl.cluster.database.manual_promotion import encode_choice
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.quantities import MILLISECOND, SECOND
 from simulation.databases import ENGINES

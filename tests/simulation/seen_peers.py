@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftctl.cluster.admission import _DURABLE_TERM
 from raftctl.cluster.hello import Hello
+from raftctl.cluster.peers.admission import _DURABLE_TERM
 from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import ORIGIN, Instance
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from support.fake_disk import Died
 
-from raftctl.cluster.consistency import Digest
+from raftctl.cluster.store.consistency import Digest
 from raftctl.kv.snapshot_format import Image
 from raftctl.raft.messages import Install, SnapshotMark
 from raftctl.util.errors import DiskError, DiskFull

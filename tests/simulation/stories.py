@@ -13,7 +13,7 @@ from typing import Callable
 from scenarios.parse import BadScript, Command, compose, parse
 
 from raftctl.cluster.networks import Network
-from raftctl.cluster.requests import RequestKind
+from raftctl.cluster.store.requests import RequestKind
 from raftctl.config import schema
 from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.observe.summary import is_critical

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
-from raftctl.cluster.switchover import encode_transfer
+from raftctl.cluster.leadership.switchover import encode_transfer
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 
 if TYPE_CHECKING:
     from simulation.node import Process

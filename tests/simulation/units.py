@@ -1,6 +1,6 @@
 """The systemd of a simulated host, with units that can crash, or fail to start or stop.
 
-The production driver and `raftctl.failover.units` control it through `systemctl`.
+The production driver and `raftctl.failover.units.status` control it through `systemctl`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Callable
 
 from raftctl.failover.causes import Cause
 from raftctl.failover.journal import peek_journal
-from raftctl.failover.units import Activity, CleanupState, UnitStatus
+from raftctl.failover.units.status import Activity, CleanupState, UnitStatus
 from raftctl.resources.systemd.guards import FlagState, StartFlag
 from simulation import last_host
 from simulation.applications import DISK, UNIT

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from support.cluster import Host, wait_for
 
-from raftctl.cluster.snapshot_schedule import LOG_BYTES
+from raftctl.cluster.store.snapshot_schedule import LOG_BYTES
 from raftctl.util.errors import RaftctlError
 from soak.gauges import Gauges
 from soak.load import STORE_BYTES, VALUE_BYTES, Load, SoakCluster

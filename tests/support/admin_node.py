@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftctl.cluster.requests import NodeResponse, RequestKind
+from raftctl.cluster.store.requests import NodeResponse, RequestKind
 from raftctl.failover.model import Report
 from raftctl.kv.takeover_record import Pause
 from raftctl.net.permissions import Caller

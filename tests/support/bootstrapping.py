@@ -1,9 +1,9 @@
-"""Helpers for unit/cluster/test_bootstrap.py and related tests."""
+"""Helpers for unit/cluster/members/test_bootstrap.py and related tests."""
 
 from __future__ import annotations
 
-from raftctl.cluster.bootstrap import Bootstrap
 from raftctl.cluster.hello import PEER, VERSION, Hello
+from raftctl.cluster.members.bootstrap import Bootstrap
 
 H1, H2, H3 = ADDRESSES = tuple(f"tcp://h{n}:8089" for n in (1, 2, 3))
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from raftctl.cluster import admission
-from raftctl.cluster.bootstrap import Bootstrap
-from raftctl.cluster.consistency import EVERY_NS, Digest
 from raftctl.cluster.hello import Hello
-from raftctl.cluster.merge import advertised
+from raftctl.cluster.members.bootstrap import Bootstrap
+from raftctl.cluster.members.merge import advertised
 from raftctl.cluster.node import Node
+from raftctl.cluster.peers import admission
 from raftctl.cluster.ports import Identity, NodeSettings, Ports
-from raftctl.cluster.requests import NodeRequest, NodeResponse
-from raftctl.cluster.snapshot_schedule import LOG_BYTES
+from raftctl.cluster.store.consistency import EVERY_NS, Digest
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse
+from raftctl.cluster.store.snapshot_schedule import LOG_BYTES
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import STORE_LIMIT, TAKEOVER_DELAY_NS
 from raftctl.kv.format_level import FIRST_LEVEL

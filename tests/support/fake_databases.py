@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Callable
 
-from raftctl.cluster.choices import encode_choice
-from raftctl.cluster.maintenance import encode_pause_request
-from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
-from raftctl.cluster.switchover import encode_transfer
+from raftctl.cluster.database.manual_promotion import encode_choice
+from raftctl.cluster.leadership.maintenance import encode_pause_request
+from raftctl.cluster.leadership.switchover import encode_transfer
+from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.model import Eligibility, Report, State
-from raftctl.failover.replication import (
+from raftctl.failover.database.rules import (
     EMPTY,
     UNKNOWN,
     DatabaseReport,
@@ -20,6 +19,7 @@ from raftctl.failover.replication import (
     UnfitReason,
     must_save,
 )
+from raftctl.failover.model import Eligibility, Report, State
 from raftctl.kv.takeover_record import encode_pause
 from raftctl.raft.inputs import LEADER
 from raftctl.util.quantities import SECOND

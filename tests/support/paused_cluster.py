@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftctl.cluster.maintenance import encode_pause_request
-from raftctl.cluster.requests import NodeRequest, RequestKind
+from raftctl.cluster.leadership.maintenance import encode_pause_request
+from raftctl.cluster.store.requests import NodeRequest, RequestKind
 from raftctl.kv.takeover_record import (
     encode_pause,
 )

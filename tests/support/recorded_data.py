@@ -9,13 +9,13 @@ from typing import NamedTuple
 from unittest import mock
 
 from raftctl.cli.jobs.common import encode as encode_json
-from raftctl.cluster import admission
-from raftctl.cluster.requests import apply_entry
+from raftctl.cluster.peers import admission
+from raftctl.cluster.store.requests import apply_entry
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.database import LocalData
-from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
+from raftctl.failover.database.rules import DatabaseRole, DataPosition
+from raftctl.failover.database.scheduler import LocalData
 from raftctl.failover.model import DATABASE, After, FollowerHook, Journal, Kind, Resource, Script
-from raftctl.failover.replication import DatabaseRole, DataPosition
+from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
 from raftctl.kv import takeover_record
 from raftctl.kv.command_format import encode_delete, encode_put
 from raftctl.kv.format_level import encode_level
@@ -37,7 +37,7 @@ from raftctl.raft.messages import (
     SnapshotMark,
     Write,
 )
-from raftctl.resources import database_file
+from raftctl.resources.database import local_data
 from raftctl.server.last_run import LastRunRecorder
 from raftctl.storage import history_file, side_files, snapshots
 from raftctl.storage.datadir import DirectoryIdentity, encode_identity
@@ -268,7 +268,7 @@ def write_data_directory(path, contents):
     if contents.restart:
         side_files.write_restart_record(str(path), contents.restart)
     if contents.database != LocalData():
-        assert database_file.write(str(path), contents.database) == ""
+        assert local_data.write(str(path), contents.database) == ""
     incidents = Incidents(str(path))
     incidents.save_failed_starts(contents.failed_starts)
     for kill in contents.kills:

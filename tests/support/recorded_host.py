@@ -22,16 +22,16 @@ from raftctl.cli.deploy.directory import read_directory
 from raftctl.cli.deploy.messages import SiteFile
 from raftctl.cli.install import dropin_files, unit_file
 from raftctl.config import loader, locate
-from raftctl.failover import follower
+from raftctl.failover import follower_hook
 from raftctl.failover.model import DATABASE, Emergency, Kind, Resource, Script
-from raftctl.failover.unit_lease import Terms
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units.keeper_terms import Terms
+from raftctl.failover.units.status import UnitStatus
 from raftctl.kv.locks import DRILL_KEY
 from raftctl.lease_state import LeaseState, PublishedLease
 from raftctl.observe.differences import describe_safeguards
 from raftctl.resources import emergency, file_digests
 from raftctl.resources.systemd import dropins, freezer, guards, keeper
-from raftctl.resources.systemd.lease_file import LeaseFile
+from raftctl.resources.systemd.keeper_file import LeaseFile
 from raftctl.server import api, node_record
 from raftctl.supervisor.child import node_argv
 from raftctl.util.instants import Instant
@@ -191,7 +191,7 @@ def compute_shared(directory):
         "deployPaths": [locate.DEPLOY_RECORD, agent._LOCK, bootstrap.SINGLE_FILE, bootstrap.WRAPPED_FILE],
         "drillKey": DRILL_KEY.decode(),
         "fileDigests": [*signed.keys, *signed.digests.values()],
-        "followerChecksum": follower.identify(Script(("/etc/raftctl/follower", "clé"), 0)),
+        "followerChecksum": follower_hook.identify(Script(("/etc/raftctl/follower", "clé"), 0)),
         "frozenCgroup": freezer._CHILD,
         "keeperUnit": keeper.unit_name("raftctl"),
         "packedPage": b"".join(api._packed_pages(list(items), items)).decode("latin-1"),

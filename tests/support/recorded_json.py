@@ -14,14 +14,17 @@ from typing import Any, Callable, NamedTuple, Union
 
 from raftctl import actions, ipc
 from raftctl.cli.deploy.host_state import DeployRecord
-from raftctl.cluster import choices, hello, leader_changes, membership, requests
-from raftctl.cluster.position_exchange import PositionFrame
-from raftctl.cluster.reach import ReachFrame
+from raftctl.cluster import hello, leader_changes
+from raftctl.cluster.database import manual_promotion
+from raftctl.cluster.database.position_exchange import PositionFrame
+from raftctl.cluster.members import membership
+from raftctl.cluster.peers.reach import ReachFrame
 from raftctl.cluster.records import encode_record
-from raftctl.failover.database import LocalData
-from raftctl.failover.history_entry import HistoryEntry
+from raftctl.cluster.store import requests
+from raftctl.failover.database.rules import PrimaryRecord
+from raftctl.failover.database.scheduler import LocalData
 from raftctl.failover.model import Copies, Emergency, FollowerRuns, Journal
-from raftctl.failover.replication import PrimaryRecord
+from raftctl.failover.notify.history_entry import HistoryEntry
 from raftctl.kv.jobs import JobRecord
 from raftctl.kv.locks import LockRecord
 from raftctl.observe.differences import FileListing
@@ -79,7 +82,7 @@ FORMS = {
     "reach": _record(ReachFrame),
     "copies": _record(Copies),
     "position": _record(PositionFrame, is_strict=False),
-    "choice": _record(choices._Choice),
+    "choice": _record(manual_promotion._Choice),
     "file-listing": _record(FileListing, is_strict=False),
     "primary": _record(PrimaryRecord),
     "follower-runs": _record(FollowerRuns),

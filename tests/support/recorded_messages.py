@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Any, Callable, NamedTuple
 
-from raftctl.cluster import choices, departure, hello, membership, requests
-from raftctl.cluster.admission import PeerRefusalCode, read_cluster_id
-from raftctl.cluster.consistency import Digest, encode_digest, read_digest
+from raftctl.cluster import hello
+from raftctl.cluster.database import manual_promotion
+from raftctl.cluster.database.position_exchange import PositionFrame
 from raftctl.cluster.leader_changes import (
     Downtime,
     Election,
@@ -19,18 +19,23 @@ from raftctl.cluster.leader_changes import (
     decode_elections,
     encode_elections,
 )
-from raftctl.cluster.maintenance import encode_pause_request
+from raftctl.cluster.leadership import departure
+from raftctl.cluster.leadership.maintenance import encode_pause_request
+from raftctl.cluster.leadership.switchover import encode_transfer
+from raftctl.cluster.members import membership
 from raftctl.cluster.networks import Network
-from raftctl.cluster.position_exchange import PositionFrame
-from raftctl.cluster.reach import ReachFrame
+from raftctl.cluster.peers.admission import PeerRefusalCode, read_cluster_id
+from raftctl.cluster.peers.reach import ReachFrame
 from raftctl.cluster.records import decode_record, encode_record
-from raftctl.cluster.requests import NodeResponse, RemoteAction, RemoteActionKind, RequestKind
-from raftctl.cluster.switchover import encode_transfer
-from raftctl.failover import model, replication
+from raftctl.cluster.store import requests
+from raftctl.cluster.store.consistency import Digest, encode_digest, read_digest
+from raftctl.cluster.store.requests import NodeResponse, RemoteAction, RemoteActionKind, RequestKind
+from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.checks import Verdict
-from raftctl.failover.history_entry import HistoryEvent
+from raftctl.failover.checks.verdict import Verdict
+from raftctl.failover.database import rules
 from raftctl.failover.notices import decode_notice, encode_notice
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.ipc import FileDigests, LeadState, MonitorVerdict
 from raftctl.kv.command_format import encode_put
 from raftctl.kv.state_machine import Store
@@ -473,22 +478,20 @@ _MESSAGES_2_0_0 = {
     "position": _record(
         hello.POSITION,
         PositionFrame(
-            report=replication.DatabaseReport(
-                position=replication.DataPosition(
-                    role=replication.DatabaseRole.REPLICA, history="b", offset=900
-                ),
+            report=rules.DatabaseReport(
+                position=rules.DataPosition(role=rules.DatabaseRole.REPLICA, history="b", offset=900),
                 round=5,
                 record=7,
                 is_final=True,
                 follows="P2",
                 is_marked=True,
-                activity=replication.DatabaseActivity.FOLLOWING,
+                activity=rules.DatabaseActivity.FOLLOWING,
                 since=1_800_000_000.5,
                 progress="40%",
                 error="error",
                 saved=("/srv/saved copy",),
             ),
-            unfit=replication.UnfitReason.DIVERGED,
+            unfit=rules.UnfitReason.DIVERGED,
             lag_ms=250,
             is_willing=True,
             stopped=6,
@@ -499,9 +502,9 @@ _MESSAGES_2_0_0 = {
     ),
     "forward/promote": _request(
         RequestKind.PROMOTE,
-        choices._Choice(instance="two", offer="offer"),
-        lambda choice: choices.encode_choice(choice.instance, choice.offer),
-        lambda body: decode_record(choices._Choice, body),
+        manual_promotion._Choice(instance="two", offer="offer"),
+        lambda choice: manual_promotion.encode_choice(choice.instance, choice.offer),
+        lambda body: decode_record(manual_promotion._Choice, body),
     ),
     "forward/clear": _action(RemoteActionKind.REPORT, CLEAR),
     "forward/files": _action(RemoteActionKind.REPORT, file_listing._TOPICS[1]),

@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 import threading
 
-from raftctl.cluster import admission
 from raftctl.cluster.hello import PEER, VERSION, Hello
+from raftctl.cluster.peers import admission
 from raftctl.ipc import PeerEndpoint
 from raftctl.net.frames import FrameReader
 from raftctl.net.handshake import Handshake

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftctl.cluster.requests import RequestKind
+from raftctl.cluster.store.requests import RequestKind
 from raftctl.kv import command_format
 from support.fake_cluster import World
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftctl.cluster.takeover import NO_RECORD, LeaderView, Takeover
+from raftctl.cluster.leadership.takeover import NO_RECORD, LeaderView, Takeover
 from raftctl.kv import takeover_record
 from raftctl.kv.takeover_record import (
     Pause,

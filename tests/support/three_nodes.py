@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftctl.cluster.requests import NodeRequest, RequestKind
-from raftctl.cluster.switchover import encode_transfer
+from raftctl.cluster.leadership.switchover import encode_transfer
+from raftctl.cluster.store.requests import NodeRequest, RequestKind
 from support.fake_cluster import World
 from support.reports import RUNNING, STOPPED, report
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.cluster import format_upgrade
+from raftctl.cluster.store import format_upgrade
 from raftctl.kv import format_level
 from raftctl.storage import datadir
 from support.fake_cluster import World

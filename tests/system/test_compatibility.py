@@ -26,9 +26,12 @@ from raftctl.cli import main as cli
 from raftctl.cli.data.backup import read_backup
 from raftctl.cli.deploy import host_state
 from raftctl.cli.install import unit_file
-from raftctl.cluster import admission, follower_runs, hello, primary_store
+from raftctl.cluster import hello
+from raftctl.cluster.database import primary_store
+from raftctl.cluster.leadership import follower_runs
+from raftctl.cluster.peers import admission
 from raftctl.cluster.records import encode_record
-from raftctl.cluster.requests import RequestKind, apply_entry
+from raftctl.cluster.store.requests import RequestKind, apply_entry
 from raftctl.config import installed_unit, locate, running
 from raftctl.failover.journal import encode_journal, parse_journal
 from raftctl.failover.model import DATABASE, Emergency
@@ -41,9 +44,10 @@ from raftctl.kv.takeover_record import Pause, Record
 from raftctl.lease_state import LeaseState, PublishedLease
 from raftctl.net.frames import FrameReader
 from raftctl.raft.messages import Message
-from raftctl.resources import database_file, emergency
+from raftctl.resources import emergency
+from raftctl.resources.database import local_data
 from raftctl.resources.systemd import dropins, guards, keeper
-from raftctl.resources.systemd.lease_file import LeaseFile
+from raftctl.resources.systemd.keeper_file import LeaseFile
 from raftctl.storage import history_file, side_files
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import read_origin
@@ -239,7 +243,7 @@ def test_the_side_files_are_read(release, data):
     assert side_files.DrainMarker(str(data)).is_on
     assert history_file.read(str(data / "history"), 10) == contents.history
     assert side_files.read_restart_record(str(data)) == contents.restart
-    assert database_file.read(str(data)) == contents.database
+    assert local_data.read(str(data)) == contents.database
     incidents = Incidents(str(data))
     incidents.refresh()
     assert (incidents.kills, incidents.failed_starts) == (contents.kills, contents.failed_starts)

@@ -8,7 +8,7 @@ from support.other_release import other_release
 from raftctl.util.exit_status import DISK, DONE
 
 # Compare the stores every second instead of every hour.
-FAST_CHECKS = "cluster/consistency.py", "EVERY_NS = HOUR\n", "EVERY_NS = HOUR // 3600\n"
+FAST_CHECKS = "cluster/store/consistency.py", "EVERY_NS = HOUR\n", "EVERY_NS = HOUR // 3600\n"
 CORRUPTION = (
     "kv/state_machine.py",
     "            self._items[key] = value, index\n",

@@ -10,7 +10,7 @@ import pytest
 from support.cluster import Cluster, Host, free_ports, has_exited, raftctl, wait_for
 from support.supervised import start_supervisor  # noqa: F401 (a fixture)
 
-from raftctl.failover.event_names import EVENTS
+from raftctl.failover.notify.event_names import EVENTS
 from raftctl.lease_state import LeaseState
 
 HOOK = """#!/bin/sh

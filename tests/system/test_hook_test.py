@@ -12,7 +12,7 @@ import tempfile
 import pytest
 from support.cluster import TOP, WAIT_TIMEOUT_S, Cluster, raftctl, wait_for
 
-from raftctl.cli.install.hook_test import SERVICE_PATH
+from raftctl.cli.install.hook_runner import SERVICE_PATH
 
 SCRIPT = """#!/bin/sh
 { id -u; id -G; pwd; umask; ulimit -n; \

@@ -2,7 +2,7 @@
 
 A drill is a series of ordinary transfers, and changes no setting. Wherever it is cut short, the cluster goes
 on protecting the service, and nothing has to be undone. Its lock keeps a second drill out and suspends
-preemption (`cluster/leadership.py`), and expires unless it is renewed.
+preemption (`cluster/leadership/role.py`), and expires unless it is renewed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftctl.cli.commands import LONGEST_REPLY_S, REPLY_S
 from raftctl.cli.install.rolling_restart import retry
 from raftctl.cli.jobs.common import JobError, explain
 from raftctl.cli.jobs.lock import Lock
-from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
+from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
 from raftctl.kv.locks import DRILL_LOCK, DRILL_TTL_MS
 from raftctl.net.protocol import MAX_HISTORY_ENTRIES, CommandError
 from raftctl.observe import drill as rules

@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.database import Verb, VerbRun
-from raftctl.failover.events import Facts
+from raftctl.failover.database.rules import EMPTY, DatabaseRole, DataPosition, parse_position
+from raftctl.failover.database.scheduler import Verb, VerbRun
 from raftctl.failover.model import Resource
-from raftctl.failover.replication import EMPTY, DatabaseRole, DataPosition, parse_position
-from raftctl.resources import database_file
-from raftctl.resources.database import prepare_verb
+from raftctl.failover.notify.events import Facts
+from raftctl.resources.database import local_data
+from raftctl.resources.database.driver import prepare_verb
 from raftctl.resources.process import Outcome, run_to_end
 from raftctl.util.errors import RaftctlError, not_none
 
@@ -26,7 +26,7 @@ def require_data(node: NodeConfig, database: Resource) -> None:
 
 def promote(node: NodeConfig, database: Resource) -> None:
     """Mark the database, so that its writes are not discarded, and promote it. Raises `RaftctlError`."""
-    if error := database_file.write(node.data_dir, database_file.read(node.data_dir).after_emergency()):
+    if error := local_data.write(node.data_dir, local_data.read(node.data_dir).after_emergency()):
         raise RaftctlError(error)
     outcome = _run(node, database, VerbRun(Verb.PROMOTE, f"emergency{os.urandom(8).hex()}"))
     if not outcome.succeeded:
@@ -36,14 +36,14 @@ def promote(node: NodeConfig, database: Resource) -> None:
 
 
 def is_marked(node: NodeConfig) -> bool:
-    return database_file.read(node.data_dir).is_marked
+    return local_data.read(node.data_dir).is_marked
 
 
 def unmark(node: NodeConfig) -> str:
     """Keep the cluster from preferring a database that has not served. Return an error message, or ""."""
     if not is_marked(node):
         return ""
-    return database_file.write(node.data_dir, database_file.read(node.data_dir)._replace(is_marked=False))
+    return local_data.write(node.data_dir, local_data.read(node.data_dir)._replace(is_marked=False))
 
 
 def demote(node: NodeConfig, database: Resource) -> str:

@@ -13,7 +13,7 @@ from raftctl import actions, client
 from raftctl.actions import HistoryRequest
 from raftctl.cli import output
 from raftctl.cli.cluster import names
-from raftctl.failover.history_entry import BY_SUPERVISOR, HistoryEntry
+from raftctl.failover.notify.history_entry import BY_SUPERVISOR, HistoryEntry
 from raftctl.net.protocol import DEFAULT_ENTRIES, MAX_HISTORY_ENTRIES
 from raftctl.observe.leaderships import read_time
 from raftctl.storage import history_file

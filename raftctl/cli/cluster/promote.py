@@ -7,8 +7,8 @@ import argparse
 from raftctl import actions, client
 from raftctl.actions import LeaderReply, PromoteRequest, StatusRequest, TransferRequest
 from raftctl.cli import output
+from raftctl.failover.database.rules import DatabaseRole
 from raftctl.failover.model import State
-from raftctl.failover.replication import DatabaseRole
 from raftctl.observe import databases, summary
 from raftctl.observe.report import MemberRow, StatusReply, find_member
 from raftctl.util.exit_status import DONE

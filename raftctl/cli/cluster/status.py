@@ -14,7 +14,7 @@ from raftctl import actions, client
 from raftctl.actions import StatusRequest
 from raftctl.cli import output
 from raftctl.cli.cluster import history
-from raftctl.failover.history_entry import LEADERSHIP_EVENTS
+from raftctl.failover.notify.history_entry import LEADERSHIP_EVENTS
 from raftctl.net.protocol import CommandError
 from raftctl.observe import summary
 from raftctl.observe.problems import (

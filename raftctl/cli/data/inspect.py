@@ -15,7 +15,7 @@ from raftctl import client
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.data import backup
-from raftctl.cluster.admission import SeenPeers
+from raftctl.cluster.peers.admission import SeenPeers
 from raftctl.kv import command_format, takeover_record
 from raftctl.kv.format_level import decode_level
 from raftctl.raft.configuration import decode

@@ -27,8 +27,8 @@ from raftctl.config.locate import DEFAULT_CONFIG
 from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.reloading import find_changes
 from raftctl.config.schema import Config
-from raftctl.failover.event_names import CHECK, MONITOR
 from raftctl.failover.model import ChangeState
+from raftctl.failover.notify.event_names import CHECK, MONITOR
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import StatusReply
 from raftctl.preflight import reload_check, rules

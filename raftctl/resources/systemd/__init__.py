@@ -1,9 +1,10 @@
 """The systemd units of `services`.
 
 - `driver`, `systemctl`: starting, stopping and querying units
+- `exits`, `kills`: noticing at once that a unit's process has exited, and that it was killed
 - `disks`: whether the disk of a mount unit is still mounted
 - `freezer`: freezing a unit that is still stopping at its deadline (P6.4)
-- `pid_files`: whether the daemon of a stopped unit runs outside it
+- `keeper`, `keeper_file`, `keeper_renewal`: stopping the units if raftctl cannot (P6.4)
+- `pid_files`, `logins`: whether a unit's daemon runs outside it
 - `dropins`, `guards`: the drop-ins and the flag file that keep a unit from starting on a standby (P6.7)
-- `cycles`: the warning about an ordering cycle that a drop-in can close
 """

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import stat
 
-from raftctl.failover.units import Statuses
+from raftctl.failover.units.status import Statuses
 
 BLOCK_DEVICES = "/sys/dev/block"
 # ext4 and XFS list each device here until they release it. Unlike /sys/fs/ext4, containers have the first.

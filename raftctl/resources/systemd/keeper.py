@@ -1,4 +1,4 @@
-"""The keeper, which stops the units if raftctl cannot; `raftctl.failover.unit_lease` has the protocol (P6.4).
+"""The keeper, which stops the units if raftctl cannot (P6.4), by `failover/units/keeper_terms.py`.
 
 It runs as the transient unit SERVICE-lease.service, so it shares neither raftctl's control group nor its
 fate, and needs no installed file that an upgrade or a rollback could leave outdated. It is a shell script,
@@ -16,19 +16,19 @@ from typing import Callable
 
 from raftctl import ipc
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.database import Verb, VerbRun
-from raftctl.failover.events import Facts
+from raftctl.failover.database.scheduler import Verb, VerbRun
 from raftctl.failover.model import DATABASE, Report, Script
-from raftctl.failover.units import KillReason
+from raftctl.failover.notify.events import Facts
+from raftctl.failover.units.status import KillReason
 from raftctl.resources.context import NodeContext
-from raftctl.resources.database import prepare_verb
+from raftctl.resources.database.driver import prepare_verb
 from raftctl.resources.environment import inherited_environment
 from raftctl.resources.lease import LEASE_EXPIRED_TEXT
 from raftctl.resources.process import HookProcess, Outcome, resolve
 from raftctl.resources.settings import kill_after_ns
 from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.guards import FlagState
-from raftctl.resources.systemd.lease_file import LeaseFile
+from raftctl.resources.systemd.keeper_file import LeaseFile
 from raftctl.resources.systemd.systemctl import RESPONSE_TIMEOUT_NS
 from raftctl.storage.incidents import Incidents
 from raftctl.util import codec

@@ -11,7 +11,7 @@ import glob
 import os
 import re
 
-from raftctl.failover.units import Statuses
+from raftctl.failover.units.status import Statuses
 from raftctl.resources.systemd.systemctl import find_starts
 from raftctl.util import fs
 

@@ -17,8 +17,8 @@ from typing import Callable
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Call, Completed, Fault, Op, Resource
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.failover.vip_timing import TAKEOVER_PROBES_VALID_NS, VipGoal
 from raftctl.ipc import VipOutcome
 from raftctl.resources.context import NodeContext

@@ -1,4 +1,4 @@
-"""Finds out which of the members' two networks each VIP is on, for `cluster/reach.py` (P5.8).
+"""Finds out which of the members' two networks each VIP is on, for `cluster/peers/reach.py` (P5.8).
 
 A VIP outside the second subnet can be on either network or on neither, so its interface decides.
 """

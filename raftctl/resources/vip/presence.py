@@ -13,7 +13,7 @@ from collections.abc import Container
 from typing import Callable
 
 from raftctl import ipc
-from raftctl.failover.history_entry import HistoryEvent
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.resources.context import NodeContext
 from raftctl.resources.vip.netlink import RouteSocket
 from raftctl.util.event_loop import Timer

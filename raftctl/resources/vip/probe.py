@@ -1,7 +1,7 @@
 """Probes for the VIPs before a takeover, so that a new leader need not wait for what is already gone (P6.8).
 
-cluster/takeover.py decides when to probe and what the result means. Only one result is reported to it: that
-all probes were sent and none was answered. In every other case its wait simply continues.
+cluster/leadership/takeover.py decides when to probe and what the result means. Only one result is reported to
+it: that all probes were sent and none was answered. In every other case its wait simply continues.
 
 A host with frozen units probes too, to learn of a successor that it cannot hear (P6.4).
 """

@@ -18,7 +18,7 @@ from support.paths import TOP
 
 from raftctl.cli.lead import require_pidfds
 from raftctl.cli.main import main
-from raftctl.failover.events import Facts
+from raftctl.failover.notify.events import Facts
 from raftctl.net import unix_socket
 from raftctl.resources.environment import hook_input
 from raftctl.util import codec, linux

@@ -14,7 +14,7 @@ from raftctl.cli.main import main
 from raftctl.config import locate
 from raftctl.failover.journal import encode_journal, peek_journal
 from raftctl.failover.model import Emergency, Journal, Kind, Resource
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units.status import UnitStatus
 from raftctl.resources import emergency
 from raftctl.resources.systemd import guards
 from raftctl.storage.datadir import open_directory, read_journal

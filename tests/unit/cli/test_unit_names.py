@@ -14,10 +14,10 @@ from raftctl.cli.main import main
 from raftctl.cluster.leader_changes import public
 from raftctl.cluster.records import sanitize
 from raftctl.config.loader import load
-from raftctl.failover import units
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
-from raftctl.failover.units import Activity, UnitStatus
+from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
+from raftctl.failover.units import status as units
+from raftctl.failover.units.status import Activity, UnitStatus
 from raftctl.preflight import unit_view
 from raftctl.util.refusals import Refusal, RefusalReason
 

@@ -7,8 +7,8 @@ import json
 import pytest
 from support.fake_network import hello, supervisor
 
-from raftctl.cluster.admission import PeerRefusalCode, check_hello, is_compatible
 from raftctl.cluster.hello import decode_greeting, decode_hello, encode_hello
+from raftctl.cluster.peers.admission import PeerRefusalCode, check_hello, is_compatible
 from raftctl.raft.messages import Position
 from raftctl.util.errors import ProtocolError, UsageError
 

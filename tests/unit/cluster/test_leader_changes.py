@@ -15,9 +15,9 @@ from raftctl.cluster.leader_changes import (
     decode_elections,
     encode_elections,
 )
+from raftctl.cluster.leadership.switchover import encode_transfer
 from raftctl.cluster.records import encode_record
-from raftctl.cluster.requests import NodeRequest, RequestKind
-from raftctl.cluster.switchover import encode_transfer
+from raftctl.cluster.store.requests import NodeRequest, RequestKind
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Eligibility, Emergency, Failure, Kind, Report, Resource, State
 from raftctl.kv.command_format import encode_put

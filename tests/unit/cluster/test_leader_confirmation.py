@@ -2,7 +2,7 @@
 
 from support.fake_cluster import bootstrapped
 
-from raftctl.cluster.requests import RequestKind
+from raftctl.cluster.store.requests import RequestKind
 from raftctl.kv.command_format import encode_put
 
 

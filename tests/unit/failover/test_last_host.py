@@ -7,8 +7,8 @@ from support.controller import COMMANDS, Host, S
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.checks.monitors import is_up
 from raftctl.failover.model import Eligibility, Kind, Resource, Script, State
-from raftctl.failover.monitors import is_up
 
 PRIMARY = Resource(Kind.REPLICATION, "replication", 30 * S)
 VIP = Resource(Kind.VIP, "vip", 2 * S)

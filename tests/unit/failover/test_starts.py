@@ -8,10 +8,10 @@ from support.controller import S
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.database import NOT_PROMOTED
+from raftctl.failover.database.scheduler import NOT_PROMOTED
 from raftctl.failover.model import DATABASE, Kind, Resource, Script
 from raftctl.failover.starts import STARTUP_NS, StartTracker
-from raftctl.failover.units import UnitStatus, result_text
+from raftctl.failover.units.status import UnitStatus, result_text
 
 DB = Resource(Kind.UNIT, "db.service")
 WEB = Resource(Kind.UNIT, "web.service")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.cluster.group_commit import HOLD_NS
-from raftctl.cluster.requests import ClientRequests, NodeRequest, RequestKind
+from raftctl.cluster.store.group_commit import HOLD_NS
+from raftctl.cluster.store.requests import ClientRequests, NodeRequest, RequestKind
 from raftctl.kv.command_format import encode_delete, encode_put
 from raftctl.kv.jobs import JOB_PREFIX
 from raftctl.kv.locks import LOCK_PREFIX

@@ -26,8 +26,8 @@ from support.fake_network import (
     wait_until,
 )
 
-from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
 from raftctl.cluster.hello import PING, RAFT
+from raftctl.cluster.peers.admission import PeerRefusal, PeerRefusalCode
 from raftctl.net import connection, dialer
 from raftctl.net import dialing as tcp
 from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer

@@ -13,9 +13,9 @@ from support.fake_network import DEADLINE_S, admit, feed, hello, run_handshake, 
 from support.keys import KEY_A, KEY_B
 from support.paths import TOP
 
-from raftctl.cluster import admission
-from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
 from raftctl.cluster.hello import ACCEPTED, HELLO, RAFT, REFUSED, encode_hello
+from raftctl.cluster.peers import admission
+from raftctl.cluster.peers.admission import PeerRefusal, PeerRefusalCode
 from raftctl.net import frames
 from raftctl.net.frames import Frame, FrameReader
 from raftctl.net.handshake import Excluded, Handshake, LockedSeenPeers, Refused, complete, read_refusal

@@ -33,8 +33,8 @@ from support.fake_network import (
 )
 from support.paths import TOP
 
-from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
 from raftctl.cluster.hello import BOOTSTRAP, FORWARD, HELLO, JOIN, PING, RAFT, REFUSED
+from raftctl.cluster.peers.admission import PeerRefusal, PeerRefusalCode
 from raftctl.net import acceptor, sockets
 from raftctl.net.acceptor import PartialMessage, PartialMessages
 from raftctl.net.frames import MORE, PART, PART_SIZE, encode

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from support.fake_cluster import World
 
-from raftctl.cluster.admission import MAX_ANNOUNCEMENTS, PeerClusters, SeenPeers
 from raftctl.cluster.hello import CLUSTER_ID, RAFT, SUPERVISOR, WELCOME
-from raftctl.cluster.peers import Peers
+from raftctl.cluster.peers.admission import MAX_ANNOUNCEMENTS, PeerClusters, SeenPeers
+from raftctl.cluster.peers.registry import Peers
 from raftctl.raft.configuration import Configuration, Member
 from raftctl.raft.messages import ORIGIN, Append
 from raftctl.raft.wire_format import encode_message

@@ -23,9 +23,9 @@ from support.fake_network import (
     wire,
 )
 
-from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
 from raftctl.cluster.hello import RAFT
 from raftctl.cluster.networks import Network
+from raftctl.cluster.peers.admission import PeerRefusal, PeerRefusalCode
 from raftctl.net import connection, dialing, send_queue, streams
 from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer, SecondRoutes
 from raftctl.net.dialing import discard_on_close

@@ -8,8 +8,7 @@ import pytest
 from support.facts import address, cluster_facts, node_status, report, row
 
 from raftctl.cli.cluster.status import describe
-from raftctl.failover.alerts import DELAYED_NS, PROMPT_NS, RESTART_NS
-from raftctl.failover.replication import (
+from raftctl.failover.database.rules import (
     DatabaseActivity,
     DatabaseReport,
     DatabaseRole,
@@ -20,6 +19,7 @@ from raftctl.failover.replication import (
     ServerDatabase,
     UnfitReason,
 )
+from raftctl.failover.notify.alerts import DELAYED_NS, PROMPT_NS, RESTART_NS
 from raftctl.kv.takeover_record import Pause
 from raftctl.observe import databases, metrics, page
 from raftctl.observe.alerts import to_observation

@@ -6,15 +6,15 @@ import pytest
 from support.facts import address, cluster_facts, node_status, report, row
 from support.fake_network import hello
 
-from raftctl.cluster.admission import PeerRefusalCode
 from raftctl.cluster.bootstrap_status import Waiting, WaitingFor
-from raftctl.cluster.consistency import Drift
 from raftctl.cluster.hello import ClusterState
-from raftctl.cluster.split_brain import OtherCluster
+from raftctl.cluster.peers.admission import PeerRefusalCode
+from raftctl.cluster.peers.split_brain import OtherCluster
+from raftctl.cluster.store.consistency import Drift
 from raftctl.failover.causes import Reason
-from raftctl.failover.checks import Verdict
-from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
+from raftctl.failover.checks.verdict import Verdict
 from raftctl.failover.model import Eligibility, State
+from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.net.dialer import ConnectionStatus
 from raftctl.net.dialing import DialFailure

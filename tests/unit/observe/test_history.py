@@ -13,8 +13,8 @@ from raftctl.cluster.hello import PEER, RAFT, SUPERVISOR
 from raftctl.cluster.leader_changes import Downtime, Election, LeaderChange
 from raftctl.config.schema import LIST_LIMIT
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Emergency, Kind, Report, Resource, State
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.kv.takeover_record import Pause
 from raftctl.observe import history as history_module
 from raftctl.observe.history import History

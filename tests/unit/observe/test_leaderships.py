@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
+from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
 from raftctl.observe.leaderships import LEADERSHIPS_LIMIT, WHILE_DOWN, Leaderships, Tenure
 from raftctl.util.clock import wall_text
 

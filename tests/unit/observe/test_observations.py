@@ -6,9 +6,9 @@ import pytest
 from support.facts import address, report, row
 
 from raftctl import ipc
-from raftctl.failover.alerts import DELAYED_NS, OUTAGE_NS, PROMPT_NS, Alerts, AlertSeverity, compose
 from raftctl.failover.causes import Reason
 from raftctl.failover.model import Role, State
+from raftctl.failover.notify.alerts import DELAYED_NS, OUTAGE_NS, PROMPT_NS, Alerts, AlertSeverity, compose
 from raftctl.observe.alerts import to_observation
 from raftctl.observe.problems import Problem, ProblemCode, ProblemReport
 from raftctl.observe.report import (

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl.config.pending import AddedItems
-from raftctl.failover.units import Activity, UnitStatus
+from raftctl.failover.units.status import Activity, UnitStatus
 from raftctl.preflight import cycle_check, unit_view
 from raftctl.preflight.site import Manager, Service, Site
 from raftctl.preflight.unit_view import UnitView

@@ -11,7 +11,7 @@ from support.preflight import find_value_warnings
 
 from raftctl.config.schema import Config, Replication
 from raftctl.failover.model import Script
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units.status import UnitStatus
 from raftctl.preflight import database_check, rules
 from raftctl.preflight.site import Manager, Service
 from raftctl.util.quantities import SECOND

@@ -16,7 +16,7 @@ from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.vips import VirtualAddress
-from raftctl.failover.units import Activity, UnitStatus
+from raftctl.failover.units.status import Activity, UnitStatus
 from raftctl.net.probe import ProbeResult
 from raftctl.preflight import disk_check, docker_check, hazards, reload_check, unit_view
 from raftctl.preflight.site import find_service

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl.config import locate
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units.status import UnitStatus
 from raftctl.preflight import login_check, rules
 from raftctl.resources.systemd import dropins, logins
 

@@ -18,7 +18,7 @@ from raftctl.config import command_line, locate, permissions
 from raftctl.config.loader import load
 from raftctl.config.permissions import find_public_directory
 from raftctl.config.reloading import find_changes
-from raftctl.failover.units import Activity, UnitStatus
+from raftctl.failover.units.status import Activity, UnitStatus
 from raftctl.preflight import file_check, reload_check, rules, site, unit_view
 from raftctl.preflight.rules import DefectKind
 from raftctl.preflight.site import Manager, Service, find_own_service, find_service

@@ -16,7 +16,7 @@ from raftctl.cli.main import main
 from raftctl.config.loader import load
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units.status import UnitStatus
 from raftctl.preflight import rules, unit_view
 from raftctl.preflight.site import find_service
 from raftctl.util.errors import RaftctlError

@@ -9,7 +9,7 @@ from support.config_files import SINGLE, write_config
 from raftctl import client
 from raftctl.cli.install import check_config
 from raftctl.cli.main import main
-from raftctl.failover.units import Activity, CleanupState, UnitStatus
+from raftctl.failover.units.status import Activity, CleanupState, UnitStatus
 from raftctl.preflight import unit_view
 from raftctl.resources.systemd import dropins
 from raftctl.resources.systemd.systemctl import parse_statuses

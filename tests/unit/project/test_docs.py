@@ -18,12 +18,12 @@ from raftctl.cli.commands import CONFIG, NODE, VISIBLE_COMMANDS
 from raftctl.config import reloading
 from raftctl.config.loader import load
 from raftctl.config.schema import KEYS, Scope
-from raftctl.failover import event_names
 from raftctl.failover.causes import Reason
 from raftctl.failover.controller import TRANSITIONS, Trigger
-from raftctl.failover.events import Facts
-from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import State
+from raftctl.failover.notify import event_names
+from raftctl.failover.notify.events import Facts
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.net import protocol
 from raftctl.observe.problems import ProblemCode, Severity
 from raftctl.resources import environment

@@ -25,11 +25,11 @@ from raftctl.cluster.networks import Network
 from raftctl.config import vips
 from raftctl.config.loader import default_node
 from raftctl.config.schema import KEYS, Scope
-from raftctl.failover import event_names
-from raftctl.failover.alerts import AlertSeverity
 from raftctl.failover.causes import Reason
-from raftctl.failover.events import Facts, HookInput
-from raftctl.failover.history_entry import HistoryEvent
+from raftctl.failover.notify import event_names
+from raftctl.failover.notify.alerts import AlertSeverity
+from raftctl.failover.notify.events import Facts, HookInput
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.kv.jobs import JOB_PREFIX
 from raftctl.observe.metrics import METRICS, Counters, MetricSources, Sample
 from raftctl.observe.problems import ProblemCode

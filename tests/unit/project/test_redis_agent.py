@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.failover.replication import DatabaseRole, parse_position
+from raftctl.failover.database.rules import DatabaseRole, parse_position
 
 AGENT = Path(__file__).parents[3] / "units/recipes/redis/redis-agent"
 SECRET = "canary"

@@ -73,7 +73,7 @@ PURE_STANDARD_MODULES = {
 }
 # Imports that pure code needs although the module can do I/O, with the reason.
 PURE_EXCEPTIONS = {
-    ("raftctl.failover.units", "shlex"): "only quotes names",
+    ("raftctl.failover.units.status", "shlex"): "only quotes names",
     ("raftctl.util.addresses", "socket"): "only converts IP addresses",
     ("raftctl.util.refusals", "shlex"): "only quotes names",
 }

@@ -6,8 +6,8 @@ import pytest
 from support.fake_hooks import FAILED, OTHER, SECOND, FakeProcess, World, exit_all, running
 
 from raftctl import ipc
-from raftctl.failover.alerts import StatusObservation
 from raftctl.failover.model import Role, Script
+from raftctl.failover.notify.alerts import StatusObservation
 from raftctl.resources.process import HookRunner
 
 COMMAND = Script(("/usr/bin/mail", "hunter2"), 30 * SECOND)

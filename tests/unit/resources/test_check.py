@@ -16,8 +16,7 @@ from support.fake_hooks import MS, FakeLoop
 from raftctl.config import schema
 from raftctl.config.schema import Check, NodeConfig
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.checks import CheckReport, Result, Verdict
-from raftctl.failover.events import Changes, Facts
+from raftctl.failover.checks.verdict import CheckReport, Result, Verdict
 from raftctl.failover.health import HealthTracker
 from raftctl.failover.model import (
     COMMANDS,
@@ -31,6 +30,7 @@ from raftctl.failover.model import (
     State,
     TrialsChanged,
 )
+from raftctl.failover.notify.events import Changes, Facts
 from raftctl.lease_state import LeaseState
 from raftctl.resources.check import HealthChecks, Monitors, Probe
 from raftctl.resources.context import NodeContext

@@ -19,7 +19,7 @@ from support.fake_hooks import (
     running,
 )
 
-from raftctl.failover.events import EVENTS_LIMIT, Facts
+from raftctl.failover.notify.events import EVENTS_LIMIT, Facts
 from raftctl.resources.context import NodeContext
 from raftctl.resources.event_hooks import DRAIN_TIMEOUT_NS, EventHooks
 from raftctl.resources.process import GRACE_NS, HookRunner

@@ -10,12 +10,12 @@ from support.takeover_node import Node, at, log_with_open_record
 from support.three_nodes import ThreeNodes
 
 from raftctl import ipc
-from raftctl.cluster.requests import RequestKind
-from raftctl.cluster.takeover import LeaderView
+from raftctl.cluster.leadership.takeover import LeaderView
+from raftctl.cluster.store.requests import RequestKind
 from raftctl.cluster.visible_state import SilentHost
-from raftctl.failover.events import FenceTarget
 from raftctl.failover.model import Notice, Script
 from raftctl.failover.notices import encode_notice
+from raftctl.failover.notify.events import FenceTarget
 from raftctl.resources.process import HookRunner
 from raftctl.util.refusals import RefusalReason
 

@@ -18,7 +18,7 @@ from support.cluster import NEVER_S
 from support.paths import TOP
 
 from raftctl.config import permissions
-from raftctl.failover.events import Facts
+from raftctl.failover.notify.events import Facts
 from raftctl.resources import process
 from raftctl.resources.environment import hook_environment, hook_input
 from raftctl.resources.output import Output

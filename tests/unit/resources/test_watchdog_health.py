@@ -7,9 +7,9 @@ from support.fake_hooks import LOG, FakeLoop, node
 
 from raftctl import ipc
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import ArmedReboot, Journal
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.resources.context import NodeContext
 from raftctl.resources.manager import Platform
 from raftctl.supervisor.host import Host

@@ -8,8 +8,9 @@ import pytest
 from support.admin_node import MEMBERS, ROOT, Node
 from support.fake_cluster import World
 
+from raftctl.cluster.leadership.switchover import encode_transfer
 from raftctl.cluster.records import encode_record
-from raftctl.cluster.requests import (
+from raftctl.cluster.store.requests import (
     NodeRequest,
     NodeResponse,
     RemoteAction,
@@ -19,7 +20,6 @@ from raftctl.cluster.requests import (
     encode_action,
     refuse,
 )
-from raftctl.cluster.switchover import encode_transfer
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Report, StopConfirmed
 from raftctl.kv.takeover_record import Pause, decode

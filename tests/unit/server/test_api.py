@@ -11,8 +11,8 @@ from support.rpc_server import serving
 
 from raftctl.actions import ACTIONS, READ, PackedEntry, ReadRequest
 from raftctl.client import CommandClient
-from raftctl.cluster.requests import NodeResponse, RequestKind, refuse
-from raftctl.failover.history_entry import HistoryEvent
+from raftctl.cluster.store.requests import NodeResponse, RequestKind, refuse
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.kv import rules
 from raftctl.kv.snapshot_format import Contents
 from raftctl.kv.state_machine import Store

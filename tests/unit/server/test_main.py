@@ -29,8 +29,8 @@ from raftctl.config.locate import command_socket
 from raftctl.config.reloading import AT_RELOAD, serialize
 from raftctl.config.schema import Check
 from raftctl.config.vips import VirtualAddress
-from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Script
+from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.lease_state import LeaseState
 from raftctl.net import acceptor, sockets
 from raftctl.server import listeners, main

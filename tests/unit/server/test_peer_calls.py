@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from raftctl.actions import DRAIN, DrainRequest
-from raftctl.cluster.requests import (
+from raftctl.cluster.store.requests import (
     NodeRequest,
     NodeResponse,
     RemoteAction,

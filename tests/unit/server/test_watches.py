@@ -11,7 +11,7 @@ from support.cluster import NEVER_S
 from support.fake_network import DEADLINE_S
 
 from raftctl.actions import TOO_MANY_WATCHERS, WatchRequest
-from raftctl.cluster.key_changes import ChangeTracker, KeyRange
+from raftctl.cluster.store.key_changes import ChangeTracker, KeyRange
 from raftctl.kv.command_format import encode_put
 from raftctl.kv.snapshot_format import Contents
 from raftctl.kv.state_machine import Store

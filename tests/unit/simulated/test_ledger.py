@@ -10,11 +10,12 @@ from simulation.run import run
 from simulation.stories import run_text
 from simulation.world import Violation
 
-from raftctl.cluster import sampling
-from raftctl.cluster.promotion import Promotions
-from raftctl.failover import controller, replication
-from raftctl.failover.database import VerbScheduler
-from raftctl.failover.replication import DatabaseRole
+from raftctl.cluster.database import sampling
+from raftctl.cluster.database.promotion import Promotions
+from raftctl.failover import controller
+from raftctl.failover.database import rules as replication
+from raftctl.failover.database.rules import DatabaseRole
+from raftctl.failover.database.scheduler import VerbScheduler
 from raftctl.util.quantities import SECOND
 
 pytestmark = pytest.mark.slow

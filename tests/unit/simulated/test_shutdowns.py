@@ -10,7 +10,7 @@ from simulation.scale import scaled
 from simulation.shutdowns import shut_down
 from simulation.world import World
 
-from raftctl.cluster import departure
+from raftctl.cluster.leadership import departure
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import stat
 
 import pytest
 
-from raftctl.failover.history_entry import PROGRAM_EVENTS, HistoryEntry, HistoryEvent
+from raftctl.failover.notify.history_entry import PROGRAM_EVENTS, HistoryEntry, HistoryEvent
 from raftctl.storage import history_file
 from raftctl.storage.history_file import ENTRY_LIMIT, LIMIT_BYTES, append_entries, read
 

@@ -20,7 +20,7 @@ from raftctl.config.reloading import compare, update
 from raftctl.config.schema import KEYS, Config, NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.model import Script
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units.status import UnitStatus
 from raftctl.preflight import reload_check, unit_view
 from raftctl.preflight.site import find_own_service
 from raftctl.resources.systemd import dropins, guards

@@ -10,7 +10,7 @@ from simulation.scale import scaled
 from simulation.world import Violation, World
 
 from raftctl.cluster.hello import VERSION
-from raftctl.cluster.requests import NodeRequest, RequestKind
+from raftctl.cluster.store.requests import NodeRequest, RequestKind
 from raftctl.kv.state_machine import Store
 from raftctl.lease_state import PublishedLease
 from raftctl.raft.configuration import Member, configuration, encode

@@ -8,9 +8,9 @@ from support.fake_hooks import node
 
 from raftctl.cli.cluster import emergency_database
 from raftctl.config.schema import Replication
-from raftctl.failover.database import LocalData
+from raftctl.failover.database.scheduler import LocalData
 from raftctl.failover.model import Script
-from raftctl.resources import database_file
+from raftctl.resources.database import local_data
 from raftctl.resources.settings import configured_resources
 from raftctl.util.errors import RaftctlError
 from raftctl.util.quantities import HOUR
@@ -31,18 +31,18 @@ def target(tmp_path, database):
 
 
 def test_p10_the_database_is_marked_before_it_is_promoted(tmp_path, database, target):
-    database_file.write(str(tmp_path), LocalData("p1", saved_for="p1", copies=("/copy",)))
+    local_data.write(str(tmp_path), LocalData("p1", saved_for="p1", copies=("/copy",)))
     database.set(fails=["promote"])
     with pytest.raises(RaftctlError):
         emergency_database.promote(*target)
     marked = LocalData("p1", is_diverged=True, is_marked=True, copies=("/copy",))
-    assert database_file.read(str(tmp_path)) == marked
+    assert local_data.read(str(tmp_path)) == marked
     assert emergency_database.unmark(target[0]) == ""
-    assert database_file.read(str(tmp_path)) == marked._replace(is_marked=False)
+    assert local_data.read(str(tmp_path)) == marked._replace(is_marked=False)
 
 
 def test_p10_without_the_mark_nothing_is_promoted(tmp_path, database, target):
-    (tmp_path / database_file.FILE_NAME).mkdir()
+    (tmp_path / local_data.FILE_NAME).mkdir()
     with pytest.raises(RaftctlError):
         emergency_database.promote(*target)
     assert database["verbs"] == []

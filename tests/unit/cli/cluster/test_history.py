@@ -9,7 +9,7 @@ from support.fake_daemon import FakeDaemon
 
 from raftctl.cli.cluster.history import parse_since
 from raftctl.cli.main import main
-from raftctl.failover.history_entry import HistoryEntry
+from raftctl.failover.notify.history_entry import HistoryEntry
 from raftctl.net.protocol import DEFAULT_ENTRIES, MAX_HISTORY_ENTRIES
 from raftctl.storage.history_file import append_entries
 from raftctl.util.clock import wall_text

@@ -11,8 +11,8 @@ import pytest
 
 from raftctl.cli.data import inspect
 from raftctl.cli.main import main
-from raftctl.cluster.admission import Seen
-from raftctl.cluster.admission import encode as encode_seen_peers
+from raftctl.cluster.peers.admission import Seen
+from raftctl.cluster.peers.admission import encode as encode_seen_peers
 from raftctl.config import locate
 from raftctl.kv.command_format import encode_delete, encode_put
 from raftctl.kv.snapshot_format import Contents, Image

@@ -18,7 +18,7 @@ from raftctl.actions import authorize
 from raftctl.cli.install import check_config
 from raftctl.client import CommandClient
 from raftctl.config.loader import load
-from raftctl.failover.event_names import EVENTS
+from raftctl.failover.notify.event_names import EVENTS
 from raftctl.net import sockets
 from raftctl.net.permissions import user_name
 from raftctl.net.rpc import CommandServer

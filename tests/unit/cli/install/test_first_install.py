@@ -10,7 +10,7 @@ from raftctl.cli.install import first_install
 from raftctl.cli.main import main
 from raftctl.config import locate
 from raftctl.failover.model import Emergency, Kind, Resource
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units.status import UnitStatus
 from raftctl.preflight import unit_view
 from raftctl.resources import emergency
 from raftctl.resources.systemd import dropins

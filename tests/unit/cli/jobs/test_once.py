@@ -13,7 +13,7 @@ from raftctl.cli.jobs import caller, once
 from raftctl.cli.jobs.common import decode, encode
 from raftctl.cli.main import main
 from raftctl.client import CompareFailed, Item, KeySnapshot, Unavailable
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units.status import UnitStatus
 from raftctl.kv.jobs import JOB_PREFIX, Claim, JobRecord, Run
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, ProblemReport

@@ -16,7 +16,7 @@ from raftctl.cli.install import check_config, dropin_files
 from raftctl.cli.main import main
 from raftctl.config import locate
 from raftctl.config.loader import load
-from raftctl.failover.units import Activity, UnitStatus
+from raftctl.failover.units.status import Activity, UnitStatus
 from raftctl.preflight import disk_check, hazards, unit_view
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import dropins, guards

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units.status import UnitStatus
 from raftctl.resources.systemd import dropins
 
 pytestmark = pytest.mark.slow

@@ -18,11 +18,11 @@ from raftctl import ipc
 from raftctl.config import locate
 from raftctl.config.schema import Replication
 from raftctl.failover.model import Report, Script
-from raftctl.failover.unit_lease import Terms
-from raftctl.failover.units import KillReason
+from raftctl.failover.units.keeper_terms import Terms
+from raftctl.failover.units.status import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import guards, keeper
-from raftctl.resources.systemd.lease_file import LeaseEndWriter, LeaseFile
+from raftctl.resources.systemd.keeper_file import LeaseEndWriter, LeaseFile
 from raftctl.storage.incidents import Incidents
 from raftctl.util import clock
 from raftctl.util.event_loop import Loop

@@ -1,0 +1,453 @@
+"""Decides which verb of the `replication` agent runs next on this host (P10). Pure.
+
+The node decides who is promoted and whom to follow (`rules.py`). What must stay true here:
+
+- `promote` runs only under the claim of the record that the controller starts under, and under the lease.
+- `LocalData` is durable before `promote`, `save` or `follow` changes what it describes.
+- `follow` runs only if the primary has all local data, or that data is saved. It never outlasts the promotion
+  for which that was decided.
+- A primary that is none of the controller's or the operator's business is demoted, and counts as diverged.
+- Verbs do not overlap, except that a poll is killed and not waited for if `promote` or `demote` is due.
+"""
+
+from __future__ import annotations
+
+import collections
+import enum
+from typing import NamedTuple, Union
+
+from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.database import rules
+from raftctl.failover.database.rules import (
+    DatabaseActivity,
+    DatabaseReport,
+    DatabaseRole,
+    DataPosition,
+    ReplicationView,
+)
+from raftctl.failover.health import backoff_ns
+from raftctl.failover.model import DATABASE, Call, Completed, Duty, Fault, Now
+from raftctl.util.errors import not_none
+from raftctl.util.quantities import MILLISECOND, SECOND
+
+POSITION_TIMEOUT_NS = 5 * SECOND
+POLL_NS = SECOND
+URGENT_POLL_NS = 20 * MILLISECOND
+FOLLOW_AGAIN_NS = 10 * SECOND
+# A primary has failed after this many polls in a row without an answer.
+FALL = 3
+# Limits the report. The log names every copy.
+_COPY_LIMIT = 32
+_NEVER_NS = 1 << 63
+_RESTARTED = Cause(
+    Reason.RESOURCE_FAILED, DATABASE, "the database has stopped or changed since it was chosen"
+)
+_NOT_CHOSEN = Cause(Reason.RESOURCE_FAILED, DATABASE, "the cluster has not chosen this database")
+# With these, a start has failed before `promote` could run.
+NOT_PROMOTED = (_RESTARTED, _NOT_CHOSEN)
+
+
+class Verb(enum.Enum):
+    POSITION = "position"
+    PROMOTE = "promote"
+    DEMOTE = "demote"
+    SAVE = "save"
+    FOLLOW = "follow"
+
+
+_ACTIVITIES = {Verb.SAVE: DatabaseActivity.SAVING, Verb.FOLLOW: DatabaseActivity.FOLLOWING}
+
+
+class LocalData(NamedTuple):
+    """What a host knows about its database's data. It is a file, and the defaults make the host save."""
+
+    follows: str = ""
+    """The promotion that has all local writes, unless `is_diverged`."""
+    is_diverged: bool = False
+    """It must be saved wherever it stands: it was a primary outside a takeover record, or `save` was due."""
+    is_marked: bool = False
+    """See `DatabaseReport`."""
+    saved_for: str = ""
+    """The promotion for which `follow` may discard the data, until it has succeeded."""
+    saved_at: DataPosition = DataPosition()
+    """The position of the latest copy. A database can stay there for a while after `follow`."""
+    is_copying: bool = False
+    """`save` or `follow` has begun and not succeeded, which can leave the database stopped."""
+    copies: tuple[str, ...] = ()
+
+    def after_emergency(self) -> LocalData:
+        return LocalData(self.follows, is_diverged=True, is_marked=True, copies=self.copies)
+
+
+class VerbRun(NamedTuple):
+    """Run `verb`. `promote` waits at its gate for `VerbControl.PROCEED`. `source` is a member's address."""
+
+    verb: Verb
+    promotion: str = ""
+    source: str = ""
+    may_discard: bool = False
+    is_planned: bool = False
+
+
+class VerbControl(enum.Enum):
+    """What to do with the running verb. Its end is still expected, except after ABANDON."""
+
+    PROCEED = enum.auto()
+    TERMINATE = enum.auto()
+    KILL = enum.auto()
+    ABANDON = enum.auto()
+
+
+# `LocalData` means: write it, and call `on_written`.
+VerbAction = Union[VerbRun, VerbControl, LocalData]
+
+
+class DatabasePhase(enum.Enum):
+    STANDBY = enum.auto()
+    PROMOTING = enum.auto()
+    PROMOTED = enum.auto()  # `position` has yet to confirm it
+    PRIMARY = enum.auto()
+    DEMOTING = enum.auto()
+    DEMOTED = enum.auto()  # likewise
+
+
+class VerbScheduler:
+    """The database of one host. Call `advance` after every input, and again at `deadline_ns`.
+
+    The caller then sends `report` if `has_news`, and only after that posts the `events`. It watches the
+    process `pid`. `data` is None until the file has been read. Without it, only a stop runs any verb.
+    """
+
+    def __init__(self) -> None:
+        self.phase = DatabasePhase.STANDBY
+        self.duty = Duty.SUSPENDED
+        self.data: LocalData | None = None
+        self.running: VerbRun | None = None
+        self.events: collections.deque[Completed | Fault] = collections.deque()
+        self.deadline_ns: int | None = None
+        self.has_news = False
+        self.pid = 0
+        self._view = ReplicationView()
+        self._report = DatabaseReport()
+        self._call: Call | None = None
+        self._promotion = ""
+        self._durable: LocalData | None = None
+        self._writing: LocalData | None = None
+        self._round = 0  # when the running verb began
+        self._is_cleared = self._is_gated = self._is_interrupted = self._has_failed = False
+        self._has_exited = False  # since `position` last answered
+        self._followed = ("", "", 0)  # the promotion, the source and the PID at the last successful `follow`
+        self._misses = self._failures = self._strays = 0
+        self._poll_at_ns = self._retry_at_ns = self._repeat_at_ns = self._demote_at_ns = self._write_at_ns = 0
+        self._error = self._poll_error = self._write_error = ""
+
+    @property
+    def report(self) -> DatabaseReport:
+        data = self.data or LocalData()
+        return self._report._replace(
+            follows=data.follows,
+            is_marked=data.is_marked,
+            error=self._write_error or self._error or self._poll_error,
+            saved=data.copies,
+        )
+
+    @property
+    def is_busy(self) -> bool:
+        """True while an exit would cut short a write, or any verb but a poll."""
+        return bool(self._writing or (self.running and self.running.verb is not Verb.POSITION))
+
+    # --- inputs
+
+    def on_loaded(self, data: LocalData, durable: LocalData) -> None:
+        self.data = data
+        self._durable = durable
+
+    def on_reread(self, data: LocalData) -> None:
+        if self.data and self.phase is DatabasePhase.STANDBY and data.is_diverged:
+            self.data = data
+            self.has_news = True
+
+    def on_written(self, now: Now, error: str) -> None:
+        self._write_error = error
+        if error:
+            self._write_at_ns = now.ns + SECOND
+            if self.phase is DatabasePhase.PROMOTING:
+                self._complete(Cause(Reason.RESOURCE_FAILED, DATABASE, error))
+        self._durable = None if error else self._writing
+        self._writing = None
+
+    def on_copies_removed(self, paths: tuple[str, ...]) -> None:
+        data = not_none(self.data)
+        self.data = data._replace(copies=tuple(each for each in data.copies if each not in paths))
+
+    def on_view(self, view: ReplicationView) -> None:
+        before = self._view
+        self._view = view
+        if (view.source, view.primary.promotion) != (before.source, before.primary.promotion):
+            self._poll_at_ns = self._retry_at_ns = self._failures = 0
+        if view.round != before.round or view.is_urgent > before.is_urgent:
+            self._poll_at_ns = 0
+
+    def on_node_exit(self) -> None:
+        """The next node counts its rounds anew."""
+        self.on_view(ReplicationView(self._view.primary))
+        self._round = 0
+        self._report = self._report._replace(round=0)
+
+    def on_exit(self) -> None:
+        """The process `pid` has exited."""
+        self._poll_at_ns = 0
+        self._has_exited = True
+        is_proceeding = self.running and self.running.verb is Verb.PROMOTE and not self._is_gated
+        if self.phase is DatabasePhase.PRIMARY:
+            self._fail("has exited")
+        elif self.phase is DatabasePhase.PROMOTING and not is_proceeding:
+            self._complete(_RESTARTED)
+
+    def start(self, call: Call) -> None:
+        self._call = call
+        if self.data is None or not 0 < self._view.record == call.record:
+            self._complete(_NOT_CHOSEN)
+            return
+        if self._has_exited or self._view.primary.claimed not in ("", self._report.position.history):
+            self._complete(_RESTARTED)  # it may have less data than the claim says
+            return
+        self.phase = DatabasePhase.PROMOTING
+        self._promotion = self._view.primary.promotion
+        self._is_cleared = self._has_failed = False
+        self.data = self.data._replace(follows=self._promotion, saved_for="", is_copying=False)
+
+    def proceed(self) -> None:
+        """The journal has the process group of `promote`."""
+        self._is_cleared = True
+
+    def stop(self, call: Call) -> None:
+        self._call = call
+        self.phase = DatabasePhase.DEMOTING
+
+    def keep(self, call: Call) -> None:
+        """The database is detached or adopted as the primary of `call.record`."""
+        self.phase = DatabasePhase.PRIMARY
+        self._report = self._report._replace(record=call.record, is_final=False)
+
+    def on_end(self, now: Now, error: str, line: str) -> None:
+        """The running verb has failed with `error`, or succeeded if that is "". `line` is its last one."""
+        run = not_none(self.running)
+        was_interrupted = self._is_interrupted
+        self.running = None
+        self._is_interrupted = self._is_gated = False
+        error = error and f"{run.verb.value}: {error}"
+        if run.verb is Verb.POSITION:
+            position, pid = rules.parse_position("" if error else line)
+            is_down = position.role is DatabaseRole.DOWN
+            self._poll_error = error or ("position: its last line is not a position" if is_down else "")
+            self._on_position(now, position, pid)
+            return
+        if run.verb in _ACTIVITIES:
+            self._report = self._report._replace(activity=DatabaseActivity.NONE, since=0.0)
+            self.has_news = True
+        if not was_interrupted:
+            (self._on_copy_end if run.verb in _ACTIVITIES else self._on_switch_end)(now, run, error, line)
+        if self._poll_at_ns == _NEVER_NS:
+            self._poll_at_ns = 0
+
+    def _on_switch_end(self, now: Now, run: VerbRun, error: str, line: str) -> None:
+        self._error = error
+        is_start = run.verb is Verb.PROMOTE
+        if self.phase is not (DatabasePhase.PROMOTING if is_start else DatabasePhase.DEMOTING):
+            return
+        if error:
+            self._complete(
+                Cause(Reason.RESOURCE_FAILED if is_start else Reason.STOP_FAILED, DATABASE, error, line)
+            )
+            return
+        self.phase = DatabasePhase.PROMOTED if is_start else DatabasePhase.DEMOTED
+        position, pid = rules.parse_position(line)
+        # A database that has crashed has no final position that is worth a successor's wait.
+        if position.role is not DatabaseRole.DOWN or self._has_failed:
+            self._on_position(now, position, pid)
+
+    def _on_copy_end(self, now: Now, run: VerbRun, error: str, line: str) -> None:
+        data = not_none(self.data)
+        # What these two verbs print is public, as their progress.
+        self._error = ": ".join(filter(None, (error, line))) if error else ""
+        if error:
+            self._failures += 1
+            self._retry_at_ns = now.ns + backoff_ns(self._failures)
+        elif run.verb is Verb.SAVE:
+            copies = tuple(dict.fromkeys((*data.copies, line)))[-_COPY_LIMIT:]
+            saved_at = self._report.position
+            self.data = LocalData(saved_for=run.promotion, saved_at=saved_at, is_copying=True, copies=copies)
+        else:
+            self.data = data._replace(follows=run.promotion, saved_for="", is_copying=False)
+            self._followed = (run.promotion, run.source, self.pid)
+            self._failures = 0
+            self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS
+
+    def _on_position(self, now: Now, position: DataPosition, pid: int) -> None:
+        is_primary = position.role is DatabaseRole.PRIMARY
+        is_down = position.role is DatabaseRole.DOWN
+        if position.is_known and position.history != self._report.position.history:
+            # A primary can begin a new history by itself, and its replica may show it before the record does.
+            self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS
+        self._report = self._report._replace(position=position, round=self._round)
+        self.has_news = True
+        self._misses = self._misses + 1 if is_down else 0
+        self.pid = self.pid if is_down else pid
+        self._has_exited = self._has_exited and is_down
+        self._poll_at_ns = min(
+            self._poll_at_ns, now.ns + (URGENT_POLL_NS if self._view.is_urgent else POLL_NS)
+        )
+        if self.phase is DatabasePhase.PROMOTED:
+            self._confirm_promotion(is_primary)
+        elif self.phase is DatabasePhase.DEMOTED:
+            self._report = self._report._replace(is_final=not is_primary and self._report.record > 0)
+            still = Cause(Reason.STOP_FAILED, DATABASE, "the database is still a primary after demote")
+            self._complete(still if is_primary else None)
+        elif self.phase is DatabasePhase.PRIMARY:
+            if is_primary:
+                self._has_failed = False
+            elif self._misses >= FALL or not is_down:
+                self._fail("does not answer" if is_down else "is no longer a primary")
+        elif not is_primary:
+            self._strays = self._demote_at_ns = 0
+        elif self.data and self.duty is not Duty.HELD:
+            self._report = self._report._replace(is_final=False)
+            is_marked = self.data.is_marked or self.duty is Duty.EMERGENCY
+            self.data = self.data.after_emergency()._replace(is_marked=is_marked)
+
+    def _confirm_promotion(self, is_primary: bool) -> None:
+        if not is_primary:
+            self._complete(
+                Cause(Reason.RESOURCE_FAILED, DATABASE, "the database is not a primary after promote")
+            )
+            return
+        self.data = LocalData(self._promotion, copies=not_none(self.data).copies)
+        self._complete(None)
+        self.keep(not_none(self._call))
+
+    def _complete(self, error: Cause | None) -> None:
+        call = not_none(self._call)
+        self.phase = DatabasePhase.STANDBY
+        self._followed = ("", "", 0)
+        self.events.append(Completed(call.resource, call.op, error))
+
+    def _fail(self, why: str) -> None:
+        self._has_failed = True
+        self.events.append(Fault(Cause(Reason.RESOURCE_FAILED, DATABASE, f"the database {why}"), DATABASE))
+
+    # --- decisions
+
+    def advance(self, now: Now) -> list[VerbAction]:
+        """Return what to do now, in order."""
+        self.deadline_ns = None
+        actions: list[VerbAction] = []
+        if self.running and (control := self._control(now, self.running)):
+            actions.append(control)
+            self._is_gated = False
+            self._is_interrupted = control in (VerbControl.TERMINATE, VerbControl.KILL)
+            if control is VerbControl.ABANDON:
+                self.running = None
+        if not self.running and (run := self._next_run(now)):
+            actions.append(run)
+            self._begin(now, run)
+        if self.data != self._durable and not self._writing and self._is_due(now, self._write_at_ns):
+            self._writing = not_none(self.data)
+            actions.append(self._writing)
+        return actions
+
+    @property
+    def _is_durable(self) -> bool:
+        return self.data == self._durable and not self._writing
+
+    def _control(self, now: Now, run: VerbRun) -> VerbControl | None:
+        is_switching = self.phase in (DatabasePhase.PROMOTING, DatabasePhase.DEMOTING)
+        if self._is_interrupted:
+            return None
+        if run.verb is Verb.POSITION:
+            return VerbControl.ABANDON if is_switching else None
+        if run.verb is Verb.DEMOTE:
+            return VerbControl.KILL if run.is_planned and not now.lease_ns else None
+        if run.verb is Verb.PROMOTE and self.phase is not DatabasePhase.PROMOTING:
+            return VerbControl.KILL
+        if run.verb is Verb.PROMOTE:
+            may_run = self._is_gated and self._is_cleared and self._is_durable and now.lease_ns
+            return VerbControl.PROCEED if may_run else None
+        # The same host may be promoted again with less data, which `follow` would then copy.
+        is_outdated = run.verb is Verb.FOLLOW and self._view.primary.promotion not in ("", run.promotion)
+        must_end = is_switching or is_outdated or self.duty in (Duty.SUSPENDED, Duty.EMERGENCY)
+        return VerbControl.TERMINATE if must_end else None
+
+    def _next_run(self, now: Now) -> VerbRun | None:
+        if self.phase is DatabasePhase.PROMOTING:
+            return VerbRun(Verb.PROMOTE, self._promotion)
+        if self.phase is DatabasePhase.DEMOTING:
+            return VerbRun(Verb.DEMOTE, is_planned=bool(now.lease_ns) and not self._has_failed)
+        if self.phase in (DatabasePhase.PROMOTED, DatabasePhase.DEMOTED):
+            return VerbRun(Verb.POSITION)
+        if self.data is None:
+            return None
+        if self._is_due(now, self._poll_at_ns):
+            return VerbRun(Verb.POSITION)
+        if self.phase is not DatabasePhase.STANDBY or self.duty is not Duty.STANDBY:
+            return None
+        if self._report.position.role is DatabaseRole.PRIMARY:
+            # Until the first claim, it may be serving the site that has just added the key.
+            is_stray = self._view.primary.host and not now.lease_ns
+            return VerbRun(Verb.DEMOTE) if is_stray and self._is_due(now, self._demote_at_ns) else None
+        return self._next_copy(now, self.data) if self._view.source else None
+
+    def _next_copy(self, now: Now, data: LocalData) -> VerbRun | None:
+        """Return the `save` or `follow` that a replica needs, once the file says that it may be running."""
+        primary = self._view.primary
+        position = self._report.position
+        is_down = position.role is DatabaseRole.DOWN
+        self.data = data = data._replace(is_marked=False)  # another host serves
+        # An operator may have stopped the database, and `follow` would start it.
+        if (is_down and not data.is_copying) or not self._is_due(now, self._retry_at_ns):
+            return None
+        may_discard = (
+            position.history == rules.EMPTY
+            or data.saved_for == primary.promotion
+            or (is_down and bool(data.saved_for))
+            or (position.is_known and position == data.saved_at)
+        )
+        must_save = not may_discard and (data.is_diverged or rules.must_save(primary, position, data.follows))
+        if data.follows == primary.promotion and not (data.is_diverged or data.is_copying):
+            is_attached = self._followed == (primary.promotion, self._view.source, self.pid)
+            if is_attached and rules.count_reached(primary, position):
+                return None
+            if (is_attached or must_save) and now.ns < self._repeat_at_ns:
+                return None
+        if must_save:
+            self.data = data._replace(is_diverged=True, is_copying=True)
+        elif may_discard:
+            self.data = data._replace(
+                follows="", is_diverged=False, saved_for=primary.promotion, is_copying=True
+            )
+        else:
+            self.data = data._replace(follows=primary.promotion, saved_for="", is_copying=True)
+        if not self._is_durable:
+            return None
+        return VerbRun(
+            Verb.SAVE if must_save else Verb.FOLLOW, primary.promotion, self._view.source, may_discard
+        )
+
+    def _begin(self, now: Now, run: VerbRun) -> None:
+        self.running = run
+        self._round = self._view.round
+        self._poll_at_ns = _NEVER_NS  # unless something asks for a poll meanwhile
+        self._is_gated = run.verb is Verb.PROMOTE
+        if run.verb is Verb.DEMOTE and self.phase is DatabasePhase.STANDBY:
+            self._strays += 1
+            self._demote_at_ns = now.ns + backoff_ns(self._strays)
+        if run.verb in _ACTIVITIES:
+            activity = _ACTIVITIES[run.verb]
+            self._report = self._report._replace(activity=activity, since=now.unix_time, is_final=False)
+            self.has_news = True
+
+    def _is_due(self, now: Now, at_ns: int) -> bool:
+        """Return True if `at_ns` has come; otherwise ask for an `advance` at that time."""
+        if at_ns > now.ns:
+            self.deadline_ns = min(at_ns, self.deadline_ns or at_ns)
+        return at_ns <= now.ns

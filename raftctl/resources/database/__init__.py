@@ -1,0 +1,1 @@
+"""The database of `replication`: the `driver` that runs its agent, and the file of its `local_data`."""

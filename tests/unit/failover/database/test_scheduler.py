@@ -1,0 +1,522 @@
+"""Which verb of the `replication` agent runs next, and how the controller treats the resource (P10)."""
+
+from __future__ import annotations
+
+import pytest
+from support.controller import Host
+
+from raftctl.failover import model
+from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.database.rules import DatabaseActivity, DataSample, PrimaryRecord, ReplicationView
+from raftctl.failover.database.scheduler import LocalData, VerbControl, VerbScheduler
+from raftctl.failover.model import Call, Completed, Duty, Fault, Kind, Now, Op, Resource, Role, Script, State
+from raftctl.failover.plan import plan_changes
+
+S = 1_000_000_000
+DATABASE = Resource(Kind.REPLICATION, "replication", 40 * S, Script(("/agent",), 30 * S))
+VIP = Resource(Kind.VIP, "vip", 2 * S)
+APP = Resource(Kind.UNIT, "app", 90 * S)
+FAILED_DEMOTE = Cause(Reason.STOP_FAILED, "replication")
+# The promotion p2 left the history "old" at 100. It has every write of p0, but not of p1.
+PRIMARY = PrimaryRecord("h2", "p2", 3, (DataSample("new", 200),), (DataSample("old", 100),), ("p0",))
+SERVING = ReplicationView(PRIMARY, source="tcp://h2:8089")
+CLAIMED = ReplicationView(PrimaryRecord("h1", "p3"), record=10)
+START = Call(Op.START, DATABASE, record=10)
+STOP = Call(Op.STOP, DATABASE, record=10)
+
+
+class Database:
+    """A scheduler with a clock and a disk. `log` has what it has asked for, except polls and writes."""
+
+    def __init__(self, line="replica old 100", data=None, view=None, duty=Duty.STANDBY):
+        self.scheduler = VerbScheduler()
+        self.scheduler.duty = duty
+        self.ns = 100 * S
+        self.lease_ns = 0
+        self.line = line  # the answer to each poll; None leaves it running
+        self.polls = 0
+        self.log = []
+        self.disk = data or LocalData()
+        self.write = None
+        self.is_disk_slow = False
+        self.scheduler.on_loaded(self.disk, self.disk)
+        self.see(view or ReplicationView())
+
+    @property
+    def now(self):
+        return Now(self.ns, self.lease_ns, 1.0)
+
+    @property
+    def report(self):
+        return self.scheduler.report
+
+    def advance(self):
+        for action in self.scheduler.advance(self.now):
+            if isinstance(action, LocalData):
+                self.write = action
+            elif isinstance(action, VerbControl):
+                self.log.append(action.name.lower())
+            elif action.verb.value == "position":
+                self.polls += 1
+            else:
+                self.log.append(
+                    action.verb.value + " discard" * action.may_discard + " planned" * action.is_planned
+                )
+        if self.write and not self.is_disk_slow:
+            self.sync()
+        running = self.scheduler.running
+        if running and running.verb.value == "position" and self.line is not None:
+            self.end(self.line)
+
+    def sync(self, error=""):
+        self.disk = self.disk if error else self.write
+        self.write = None
+        self.scheduler.on_written(self.now, error)
+        self.advance()
+
+    def do(self, name, *arguments):
+        getattr(self.scheduler, name)(*arguments)
+        self.advance()
+        return self.take()
+
+    def see(self, view):
+        self.scheduler.on_view(view)
+        self.advance()
+
+    def end(self, line="", error=""):
+        self.scheduler.on_end(self.now, error, line)
+        self.advance()
+
+    def wait(self, seconds):
+        end_ns = self.ns + int(seconds * S)
+        while self.scheduler.deadline_ns is not None and self.scheduler.deadline_ns <= end_ns:
+            self.ns = self.scheduler.deadline_ns
+            self.advance()
+        self.ns = end_ns
+        return self.take()
+
+    def take(self):
+        log = self.log
+        self.log = []
+        return log
+
+    def events(self):
+        events = list(self.scheduler.events)
+        self.scheduler.events.clear()
+        return events
+
+
+@pytest.mark.parametrize("line, exits", [("replica empty", False), ("replica old 100", True)])
+def test_p10_a_database_that_has_restarted_since_the_claim_is_not_promoted(line, exits):
+    view = CLAIMED._replace(primary=CLAIMED.primary._replace(claimed="old"))
+    database = Database(line, view=view, duty=Duty.HELD)
+    database.line = None
+    if exits:
+        database.do("on_exit")
+    assert "promote" not in database.do("start", START)
+    assert [event.error.reason for event in database.events()] == [Reason.RESOURCE_FAILED]
+
+
+def test_p10_an_exit_ends_a_promotion_that_waits_at_its_gate():
+    database = Database(view=CLAIMED, duty=Duty.HELD)
+    assert database.do("start", START) == ["promote"]
+    assert database.do("on_exit") == ["kill"]
+    assert [event.error.reason for event in database.events()] == [Reason.RESOURCE_FAILED]
+
+
+def promoting(**options):
+    database = Database(view=CLAIMED, duty=Duty.HELD, **options)
+    database.lease_ns = S
+    return database
+
+
+def primary():
+    database = promoting()
+    assert database.do("start", START) + database.do("proceed") == ["promote", "proceed"]
+    database.line = "primary own 100 pid=7"
+    database.end()
+    assert database.events() == [Completed(DATABASE, Op.START)]
+    return database
+
+
+def following():
+    database = Database("replica new 200 pid=7", LocalData("p2"), SERVING)
+    assert database.take() == ["follow"]
+    database.end()
+    return database
+
+
+def error_of(database):
+    (event,) = database.events()
+    return event.cause if isinstance(event, Fault) else event.error
+
+
+# --- promotion
+
+
+@pytest.mark.parametrize("record", [0, 9])
+def test_p10_promote_needs_the_claim_of_its_own_record(record):
+    database = Database(view=CLAIMED._replace(record=record))
+    assert database.do("start", START._replace(record=record and 10)) == []
+    assert error_of(database).reason is Reason.RESOURCE_FAILED
+
+
+def test_p10_promote_waits_for_the_journal_the_file_and_the_lease():
+    database = promoting(data=LocalData("p2"))
+    database.is_disk_slow = True
+    assert database.do("start", START) + database.do("proceed") == ["promote"]
+    database.lease_ns = 0
+    database.sync()
+    assert database.take() == [] and database.disk.follows == "p3"
+    database.lease_ns = S
+    database.advance()
+    assert database.take() == ["proceed"] and database.scheduler.running.promotion == "p3"
+
+
+def test_p10_promote_does_not_run_before_the_journal_has_its_process():
+    assert promoting().do("start", START) == ["promote"]
+
+
+def test_a_start_fails_if_the_file_cannot_be_written():
+    database = promoting()
+    database.is_disk_slow = True
+    database.do("start", START)
+    database.sync("disk full")
+    assert database.do("proceed") == ["kill"] and error_of(database).detail == "disk full"
+
+
+@pytest.mark.parametrize(("line", "polls"), [("primary own 100", 0), ("done", 1)])
+def test_a_position_in_the_output_of_promote_saves_a_poll(line, polls):
+    database = promoting()
+    database.do("start", START)
+    database.line = "primary own 100"
+    database.polls = 0
+    database.end(line)
+    assert (database.polls, database.report.record, error_of(database)) == (polls, 10, None)
+
+
+@pytest.mark.parametrize(
+    ("line", "error"), [("replica old 100", ""), ("", ""), ("primary own 1", "status 1")]
+)
+def test_a_start_fails_unless_promote_leaves_a_primary(line, error):
+    database = promoting()
+    database.do("start", START)
+    database.line = line
+    database.end(error=error)
+    assert error_of(database).reason is Reason.RESOURCE_FAILED and database.report.record == 0
+
+
+def test_a_poll_delays_neither_promote_nor_demote():
+    assert promoting(line=None).do("start", START) == ["abandon", "promote"]
+    database = primary()
+    database.line = None
+    database.wait(1)
+    assert database.do("stop", STOP) == ["abandon", "demote planned"]
+
+
+def test_p10_demote_begins_only_after_an_interrupted_promote_has_exited():
+    database = promoting()
+    database.do("start", START)
+    assert database.do("stop", STOP) == ["kill"]
+    database.end(error="signal 9")
+    assert database.take() == ["demote planned"] and database.events() == []
+
+
+# --- the primary
+
+
+def test_a_primary_fails_at_the_third_poll_in_a_row_without_an_answer():
+    database = primary()
+    for line in ("", "", "primary own 100", "", ""):
+        database.line = line
+        database.wait(1)
+    assert database.events() == []
+    database.wait(1)
+    assert error_of(database).reason is Reason.RESOURCE_FAILED
+
+
+def test_a_primary_that_has_become_a_replica_fails_at_once():
+    database = primary()
+    database.line = "replica unknown"
+    database.wait(1)
+    assert error_of(database).reason is Reason.RESOURCE_FAILED
+
+
+def test_a_primary_that_has_exited_fails_at_once_and_its_stop_waits_for_no_position():
+    database = primary()
+    assert database.scheduler.pid == 7
+    database.line = None
+    database.do("on_exit")
+    assert error_of(database).reason is Reason.RESOURCE_FAILED
+    assert database.do("stop", STOP) == ["abandon", "demote"]
+    database.end()
+    assert database.events() == [Completed(DATABASE, Op.STOP)]
+
+
+def test_p10_a_stop_ends_with_the_final_position_even_if_demote_restarts_the_database():
+    database = primary()
+    database.do("stop", STOP)
+    database.do("on_exit")
+    database.line = None
+    database.end()
+    assert database.events() == [] and not database.report.is_final
+    database.end("replica own 120")
+    assert error_of(database) is None
+    assert (database.report.record, database.report.is_final, database.report.position.offset) == (
+        10,
+        True,
+        120,
+    )
+
+
+@pytest.mark.parametrize(("line", "error"), [("primary own 100", ""), ("replica own 100", "status 1")])
+def test_p10_a_stop_fails_if_demote_does_or_leaves_a_primary(line, error):
+    database = primary()
+    database.do("stop", STOP)
+    database.line = line
+    database.end(error=error)
+    assert error_of(database).reason is Reason.STOP_FAILED and not database.report.is_final
+
+
+def test_p10_a_planned_demote_is_repeated_in_a_hurry_when_the_lease_ends():
+    database = primary()
+    assert database.do("stop", STOP) == ["demote planned"]
+    database.lease_ns = 0
+    database.advance()
+    database.end(error="signal 9")
+    assert database.take() == ["kill", "demote"] and database.events() == []
+
+
+def test_a_stop_needs_neither_the_file_nor_a_node():
+    scheduler = VerbScheduler()
+    scheduler.stop(STOP)
+    assert [run.verb.value for run in scheduler.advance(Now(S))] == ["demote"]
+    scheduler.on_end(Now(S), "", "replica unknown")
+    assert list(scheduler.events) == [Completed(DATABASE, Op.STOP)] and scheduler.advance(Now(9 * S)) == []
+
+
+# --- polls
+
+
+def test_p10_a_position_answers_only_the_round_in_which_it_began():
+    database = Database(None)
+    database.see(ReplicationView(round=1))
+    database.end("replica old 100")
+    assert (database.report.round, database.polls) == (0, 2)
+    database.end("replica old 110")
+    assert (database.report.round, database.polls) == (1, 2)
+
+
+@pytest.mark.parametrize(("is_urgent", "polls"), [(False, 2), (True, 51)])
+def test_a_database_is_polled_often_only_while_something_waits_for_it(is_urgent, polls):
+    database = Database(view=ReplicationView(is_urgent=is_urgent))
+    database.wait(1)
+    assert database.polls == polls
+
+
+# --- following
+
+
+@pytest.mark.parametrize(
+    ("line", "data", "verb"),
+    [
+        ("replica old 100", LocalData(), "follow"),
+        ("replica old 101", LocalData("p1"), "save"),
+        ("replica other 1", LocalData("p0"), "save"),
+        ("replica unknown", LocalData("p0"), "follow"),
+        ("replica unknown", LocalData("p1"), "save"),
+        ("replica unknown", LocalData(), "save"),
+        ("replica unknown", LocalData("p2", is_diverged=True), "save"),
+        ("replica unknown", LocalData(saved_for="p2"), "follow discard"),
+        ("replica unknown", LocalData(saved_for="p1"), "save"),
+        ("replica empty", LocalData(is_diverged=True), "follow discard"),
+        ("", LocalData("p2"), None),
+        ("", LocalData("p2", is_copying=True), "follow"),
+        ("", LocalData("p1", is_copying=True), "save"),
+        ("", LocalData(saved_for="p1", is_copying=True), "follow discard"),
+    ],
+)
+def test_p10_a_replica_follows_only_once_the_primary_or_a_copy_has_its_data(line, data, verb):
+    assert Database(line, data, SERVING).take() == ([verb] if verb else [])
+
+
+def test_p10_follow_may_discard_only_after_the_copy_is_made_and_recorded():
+    database = Database("replica old 150", view=SERVING)
+    assert database.report.activity is DatabaseActivity.SAVING
+    database.end("no room", "status 1")
+    assert database.wait(0.9) == ["save"] and database.report.error == "save: status 1: no room"
+    assert database.wait(0.1) == ["save"]
+    database.is_disk_slow = True
+    database.end("/copy")
+    assert database.wait(5) == []
+    database.sync()
+    assert database.take() == ["follow discard"] and database.disk.copies == ("/copy",)
+    database.is_disk_slow = False
+    database.end()
+    assert database.wait(10) == ["follow discard"], "it has not synchronized yet, and needs no second copy"
+    database.do("on_copies_removed", ("/copy",))
+    assert database.report.saved == database.disk.copies == ()
+
+
+def test_p10_other_data_under_the_same_promotion_is_saved_even_if_the_database_then_forgets_it():
+    database = following()
+    database.line = "replica other 5 pid=7"
+    assert database.wait(10) == [], "the record may not have that history yet"
+    assert database.wait(1) == ["save"]
+    assert Database("replica unknown", database.disk, SERVING).take() == ["save"]
+
+
+def test_follow_is_repeated_after_a_restart_and_while_the_replica_lags():
+    database = following()
+    assert database.wait(60) == []
+    database.line = "replica new 200 pid=8"
+    assert database.do("on_exit") == ["follow"]
+    database.line = "replica new 199 pid=8"
+    database.end()
+    assert database.wait(9) == [] and database.wait(1) == ["follow"]
+
+
+def test_follow_is_repeated_at_once_with_the_primarys_other_address():
+    database = following()
+    assert database.do("on_view", SERVING._replace(source="tcp://10.78.0.11:8089")) == ["follow"]
+    database.end()
+    assert database.wait(60) == []
+    assert database.do("on_view", SERVING) == ["follow"]
+
+
+def test_p10_follow_ends_with_its_promotion_but_outlasts_an_election():
+    database = Database(view=SERVING)
+    assert database.take() + database.do("on_node_exit") + database.do("on_view", ReplicationView()) == [
+        "follow"
+    ]
+    assert database.do("on_view", ReplicationView(PRIMARY._replace(promotion="p4"))) == ["terminate"]
+
+
+@pytest.mark.parametrize("duty", list(Duty))
+def test_a_copy_begins_only_on_a_standby_and_ends_in_a_shutdown_or_an_emergency(duty):
+    assert Database(view=SERVING, duty=duty).take() == ["follow"] * (duty is Duty.STANDBY)
+    database = Database(view=SERVING)
+    database.scheduler.duty = duty
+    database.advance()
+    assert database.take() == ["follow", *["terminate"] * (duty in (Duty.SUSPENDED, Duty.EMERGENCY))]
+
+
+def test_a_start_interrupts_a_copy_and_waits_for_it():
+    database = Database("replica old 150", view=SERVING)
+    database.see(CLAIMED)
+    assert database.do("start", START) == ["save", "terminate"]
+    database.end(error="signal 15")
+    assert database.take() == ["promote"] and database.report.saved == ()
+
+
+# --- a primary without the lease
+
+
+def test_p10_a_stray_primary_is_demoted_and_then_saved_wherever_it_stands():
+    database = following()
+    database.line = "primary new 200"
+    assert database.wait(1) == ["demote"]
+    database.end(error="status 1")
+    assert database.wait(0.9) == [] and database.wait(0.1) == ["demote"]
+    database.line = "replica new 200"
+    database.end()
+    assert database.take() == ["save"]
+
+
+def test_a_primary_is_left_alone_before_the_first_claim_and_under_the_lease():
+    database = Database("primary old 100")
+    assert database.wait(5) == []
+    database.lease_ns = S
+    assert database.do("on_view", CLAIMED._replace(record=0)) + database.wait(5) == []
+
+
+@pytest.mark.parametrize("duty", [Duty.PAUSED, Duty.EMERGENCY, Duty.HELD])
+def test_p10_a_primary_in_a_pause_or_an_emergency_stays_one_but_counts_as_diverged(duty):
+    database = Database("primary own 1", LocalData("p2"), ReplicationView(PRIMARY), duty)
+    assert database.wait(5) == []
+    assert (database.disk.is_diverged, database.disk.is_marked) == (
+        duty is not Duty.HELD,
+        duty is Duty.EMERGENCY,
+    )
+
+
+def test_p10_the_mark_of_an_emergency_ends_when_any_host_serves():
+    marked = LocalData("p2").after_emergency()
+    standby = Database("replica unknown", marked, SERVING)
+    assert standby.take() == ["save"] and not standby.disk.is_marked
+    leader = promoting(data=marked)
+    leader.do("start", START)
+    leader.end("primary own 1")
+    assert leader.disk == LocalData("p3")
+
+
+# --- the controller
+
+
+def running(*resources, kill_after_ns=24 * S // 10):
+    host = Host(*resources)
+    host.settings = host.settings._replace(kill_after_ns=kill_after_ns)
+    host.reload(*resources)
+    host.settle()
+    host.lead()
+    assert host.settle() == [f"start {each.name}" for each in resources]
+    return host
+
+
+def test_p10_under_the_lease_the_database_is_demoted_last():
+    host = running(DATABASE, VIP, APP)
+    host.demote(lease=True)
+    assert host.wait(60) == ["stop app"]
+    assert host.settle() == ["stop vip", "stop replication"]
+
+
+@pytest.mark.parametrize(("delay_s", "due_s"), [(3, 2.4), (10, 8), (1, 0.4)])
+def test_p10_without_the_lease_demote_runs_out_of_turn_in_time_and_is_not_killed(delay_s, due_s):
+    host = running(DATABASE, APP, kill_after_ns=delay_s * S * 8 // 10)
+    host.demote(lease=False)
+    assert host.wait(due_s - 0.01) == ["stop app"] and not host.controller.leased_units.are_halted
+    assert "stop replication" in host.wait(0.02)
+    assert "kill replication" not in host.wait(20)
+
+
+def test_p10_the_keeper_covers_the_database_until_it_is_demoted_but_not_in_a_pause():
+    host = running(DATABASE, VIP)
+    assert host.controller.leased_units.names == ("replication",)
+    assert not host.controller.leased_units.are_halted
+    host.demote(lease=False)
+    host.complete(VIP)
+    assert host.controller.leased_units.names == ("replication",) and host.controller.leased_units.are_halted
+    host.settle()
+    assert host.controller.leased_units.names == ()
+    paused = running(DATABASE)
+    paused.see(paused=True, pause_index=20)
+    assert paused.controller.leased_units.names == ()
+
+
+def test_p10_a_failed_demote_is_a_failed_stop_until_the_host_reboots():
+    host = running(DATABASE)
+    host.demote(lease=True)
+    host.complete(DATABASE, FAILED_DEMOTE)
+    assert (host.report.state, host.controller.database_duty) == (State.STOP_FAILED, Duty.HELD)
+    for same_boot, state in ((True, State.STOP_FAILED), (False, State.STOPPED)):
+        restarted = Host(DATABASE, journal=host.journal, same_boot=same_boot)
+        restarted.complete(DATABASE, FAILED_DEMOTE)
+        assert restarted.report.state is state
+
+
+def test_a_standby_leaves_its_database_to_the_driver():
+    host = Host(DATABASE)
+    host.see(role=Role.STANDBY)
+    assert (host.take(), host.controller.database_duty) == ([], Duty.STANDBY)
+    host.post(model.Emergency((DATABASE,), 1.0, 5))
+    assert host.controller.database_duty is Duty.EMERGENCY
+    host.post(model.Emergency())
+    host.see(paused=True, pause_index=20)
+    assert host.controller.database_duty is Duty.PAUSED
+    host.post(model.Shutdown(orderly=True))
+    assert host.controller.database_duty is Duty.SUSPENDED
+
+
+def test_p10_the_database_is_never_added_under_an_open_record():
+    plan = plan_changes([VIP], [DATABASE, VIP])
+    assert plan.start == () and [change.name for change in plan.deferred] == ["replication"]

@@ -1,0 +1,127 @@
+"""The driver for `replication` in a supervisor's `Host`, with fake processes and a real file (P10)."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+
+import pytest
+from support.fake_hooks import LOG, OK, FakeLoop, FakeProcess, node, running
+
+from raftctl import ipc
+from raftctl.config import locate
+from raftctl.config.schema import Replication
+from raftctl.failover.database.rules import (
+    DatabaseReport,
+    DatabaseRole,
+    DataSample,
+    PrimaryRecord,
+    ReplicationView,
+)
+from raftctl.failover.database.scheduler import LocalData
+from raftctl.failover.model import Emergency, Script
+from raftctl.resources import emergency
+from raftctl.resources.context import NodeContext
+from raftctl.resources.database import local_data
+from raftctl.resources.process import HookRunner
+from raftctl.resources.settings import configured_resources
+from raftctl.supervisor.host import Host
+from raftctl.util.quantities import SECOND
+
+SERVING = ReplicationView(
+    PrimaryRecord("h2", "p2", 3, (DataSample("new", 200),)), source="tcp://[fd00::2]:8089"
+)
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    monkeypatch.setattr(HookRunner, "process_type", FakeProcess)
+    monkeypatch.setattr(FakeProcess, "started", [])
+    monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run" / "raftctl"))
+    agent = Replication(Script(("/agent", "-q"), 30 * SECOND))
+
+    def start(data=None, *, same_lock=True, is_renumbered=False, replication=agent):
+        if data:
+            local_data.write(str(tmp_path), data)
+        context = NodeContext(FakeLoop(), LOG, node([], 0, str(tmp_path))._replace(replication=replication))
+        host = cleanup.enter_context(contextlib.closing(Host(context, print, print)))
+        host.recover(ipc.DirectoryOpened("n1", None, same_lock, same_boot=False, is_renumbered=is_renumbered))
+        host.node_ready("n1")
+        host.resources.database.on_view(SERVING)
+        context.loop.run(0)
+        return context
+
+    with contextlib.ExitStack() as cleanup:
+        yield start
+
+
+def answer(context, line):
+    """End the running verb, and return the next one's arguments."""
+    (process,) = running()
+    process.emit(line)
+    process.exit(OK)
+    context.loop.run(0)
+    return [each.argv[2:] for each in running()]
+
+
+def test_a_host_without_the_key_runs_nothing_and_reports_nothing(start, tmp_path):
+    context = start(replication=None)
+    context.loop.run(5000)
+    assert FakeProcess.started == [] and context.reports.current(DatabaseReport) is None
+    assert not (tmp_path / local_data.FILE_NAME).exists()
+
+
+@pytest.mark.parametrize(("same_lock", "verb"), [(True, ("follow", "fd00::2")), (False, ("save",))])
+def test_p10_the_file_in_a_copied_directory_does_not_vouch_for_the_data(start, same_lock, verb):
+    assert answer(start(LocalData("p2"), same_lock=same_lock), "replica unknown") == [verb]
+
+
+def test_a_disk_that_a_reboot_has_renumbered_causes_no_copy(start):
+    context = start(LocalData("p2"), same_lock=False, is_renumbered=True)
+    assert answer(context, "replica unknown") == [("follow", "fd00::2")]
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"follows": 2}', "[" * 100_000])
+def test_p10_a_damaged_file_makes_the_host_save(start, tmp_path, text):
+    (tmp_path / local_data.FILE_NAME).write_text(text)
+    assert answer(start(), "replica unknown") == [("save",)]
+
+
+def test_a_copy_shows_its_progress_and_is_reported_until_it_is_removed(start, tmp_path):
+    context = start()
+    sent = []
+    context.reports.attach(lambda message: sent.append(message) or True)
+    answer(context, "replica unknown")
+    running()[0].emit("12%")
+    context.loop.run(1000)
+    assert [each.progress for each in sent if isinstance(each, DatabaseReport)][-1] == "12%"
+    copy = tmp_path / "copy"
+    copy.touch()
+    answer(context, str(copy))
+    context.loop.run(1000)
+    assert json.loads((tmp_path / local_data.FILE_NAME).read_text())["copies"] == [str(copy)]
+    copy.unlink()
+    context.loop.run(1000)
+    assert context.reports.current(DatabaseReport).saved == ()
+
+
+def test_p10_the_primary_of_an_emergency_that_has_only_just_begun_is_not_demoted(start, tmp_path):
+    context = start()
+    emergency.write(str(tmp_path), Emergency(configured_resources(context.config), 1.0, 5))
+    assert answer(context, "primary own 1") == [] and local_data.read(str(tmp_path)).is_marked
+
+    # The command undoes its start.
+    local_data.write(str(tmp_path), LocalData(is_diverged=True))
+    emergency.delete(str(tmp_path))
+    context.loop.run(2000)
+    assert not context.reports.current(DatabaseReport).is_marked
+
+
+def test_polls_that_survive_sigkill_count_as_failures_and_do_not_pile_up(start):
+    context = start(LocalData("p2"))
+    answer(context, "replica new 200")
+    answer(context, "")
+    context.loop.run(600_000)
+    assert len(running()) == 8 and all(each.why for each in running())
+    report = context.reports.current(DatabaseReport)
+    assert report.position.role is DatabaseRole.DOWN and "timed out" in report.error
