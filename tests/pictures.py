@@ -15,8 +15,8 @@ from pathlib import Path
 TOP = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(TOP))
 
-from support.cluster import WAIT_TIMEOUT_S, Cluster, raftctl, wait_for
-from support.namespaces import SUBNET, Network, unavailable_reason
+from support.live.cluster import WAIT_TIMEOUT_S, Cluster, raftctl, wait_for
+from support.live.namespaces import SUBNET, Network, unavailable_reason
 
 from raftctl.observe.report import PROOF_S
 

@@ -28,8 +28,8 @@ for _directory in (TOP, os.path.join(TOP, "tests")):
     if _directory not in sys.path:
         sys.path.insert(0, _directory)
 
-from support.cluster import WAIT_TIMEOUT_S, Cluster, Host, free_ports, wait_for
 from support.keys import write_secret
+from support.live.cluster import WAIT_TIMEOUT_S, Cluster, Host, free_ports, wait_for
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36

@@ -18,7 +18,7 @@ import time
 from typing import Any, Callable
 
 from common import WAIT_TIMEOUT_S, DefaultCluster, Host, free_ports, send, wait_for
-from support.namespaces import SUBNET, Network
+from support.live.namespaces import SUBNET, Network
 from systems import spawn
 
 NODE = "kill -9 of the node"

@@ -18,8 +18,8 @@ import struct
 from collections.abc import Iterator
 from random import Random
 
-from support.cluster import SLOW_ELECTIONS, Cluster, free_ports, wait_for
 from support.keys import KEY_A, KEY_B, write_secret
+from support.live.cluster import SLOW_ELECTIONS, Cluster, free_ports, wait_for
 
 from fuzz.mutators import mutate, mutate_bytes, mutate_one, mutations_of
 from fuzz.samples import ADDRESS, CLUSTER_ID, ENTRIES, INSTANCE, MARK, MEMBERS, PAUSE, PUT, STORE, as_json

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from support.cluster import WAIT_TIMEOUT_S
+from support.live.cluster import WAIT_TIMEOUT_S
 
 from fuzz.listeners import Daemon
 from fuzz.targets import TARGETS, Target

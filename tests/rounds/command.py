@@ -16,8 +16,8 @@ import tempfile
 from collections.abc import Sequence
 from random import Random
 
-from support import application, namespaces
-from support.cluster import Host
+from support.live import locking_application, namespaces
+from support.live.cluster import Host
 
 from rounds import timeline
 from rounds.faults import FAULTS, HOOKS, LEAD, SECOND, Fault
@@ -178,7 +178,10 @@ def table(rows: dict[str, Row], manager: str) -> str:
 
 def diagnostics(world: World) -> str:
     """Print the end of the application's log, and return each node's status and recent log lines."""
-    with contextlib.suppress(OSError), open(f"{world.directory}/{application.LOG}", encoding="ascii") as file:
+    with (
+        contextlib.suppress(OSError),
+        open(f"{world.directory}/{locking_application.LOG}", encoding="ascii") as file,
+    ):
         sys.stdout.writelines(file.readlines()[-12:])
     return "\n".join(
         f"--- {host.address}: {host.request('state')} {host.request('status')}\n"

@@ -11,8 +11,8 @@ import time
 from random import Random
 from typing import Callable, NamedTuple
 
-from support import application
-from support.cluster import Host, wait_for
+from support.live import locking_application
+from support.live.cluster import Host, wait_for
 
 from rounds.world import World, send
 
@@ -160,7 +160,7 @@ def flap(world: World, host: Host, rng: Random) -> None:
 
 def fail_to_stop(world: World, host: Host, rng: Random) -> None:
     """Make the `follower` hook fail for a while. The application keeps running until a retry succeeds."""
-    path = application.stop_fails_file(world.directory, str(host.port))
+    path = locking_application.stop_fails_file(world.directory, str(host.port))
     with open(path, "w", encoding="ascii"):
         host.kill_node()
     hold(world, host, rng)

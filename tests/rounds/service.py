@@ -10,8 +10,8 @@ import sys
 import threading
 from collections.abc import Sequence
 
-from support import application
-from support.cluster import Host, processes
+from support.live import locking_application
+from support.live.cluster import Host, processes
 
 # The equivalent of RestartSec.
 RESTART_S = 0.3
@@ -24,7 +24,7 @@ class Service:
     def __init__(self, host: Host, arguments: Sequence[str]) -> None:
         """`arguments` are passed to the application."""
         self._host = host
-        self._argv = [sys.executable, os.path.abspath(application.__file__), *arguments]
+        self._argv = [sys.executable, os.path.abspath(locking_application.__file__), *arguments]
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._is_held = False

@@ -7,10 +7,10 @@ import os
 import signal
 import time
 
-from support import application
-from support.applications import HookCluster
-from support.cluster import Host, has_exited, wait_for
-from support.namespaces import Network
+from support.live import locking_application
+from support.live.application_cluster import HookCluster
+from support.live.cluster import Host, has_exited, wait_for
+from support.live.namespaces import Network
 
 from raftctl.util import process_groups
 from rounds import timeline
@@ -99,7 +99,7 @@ class World(HookCluster):
             return list(set(service.pids()) - {service.pid, *self.helper_pids(host)})
         with (
             contextlib.suppress(FileNotFoundError, ValueError),
-            open(application.pid_file(self.directory, str(host.port)), encoding="ascii") as file,
+            open(locking_application.pid_file(self.directory, str(host.port)), encoding="ascii") as file,
         ):
             return [int(file.read())]
         return []
@@ -119,7 +119,7 @@ class World(HookCluster):
         host.supervisor.wait(20)
         wait_for(lambda: all(map(has_exited, victims)), "the killed processes exit")
         if had and not spare_application:
-            application.record(self.directory, str(host.port), "killed")
+            locking_application.record(self.directory, str(host.port), "killed")
 
     def kill_daemon(self, host: Host) -> None:
         """Kill the supervisor and the node at once, but not `lead`."""
@@ -139,7 +139,7 @@ class World(HookCluster):
         send(victims, signal.SIGKILL)
         wait_for(lambda: all(map(has_exited, victims)), "the application exits")
         if had:
-            application.record(self.directory, str(host.port), "killed")
+            locking_application.record(self.directory, str(host.port), "killed")
         service.release()
 
     def lead_pids(self, host: Host) -> list[int]:
@@ -205,7 +205,7 @@ class World(HookCluster):
             self.pass_check(host)
             if host.supervisor.poll() is not None:
                 self.restart(host)
-            refuses = application.stop_fails_file(self.directory, str(host.port))
+            refuses = locking_application.stop_fails_file(self.directory, str(host.port))
             if os.path.exists(refuses):
                 os.unlink(refuses)
         for host in self.hosts:
@@ -236,7 +236,7 @@ class World(HookCluster):
         """Stop the application on non-leaders, where a fault that P6 does not cover left it running."""
         for host in self.hosts:
             if host.state() != "LEADER":
-                application.stop(self.directory, str(host.port))
+                locking_application.stop(self.directory, str(host.port))
 
 
 def send(pids: list[int], number: int) -> None:

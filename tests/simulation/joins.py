@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any
 
-from support.fake_disk import Died
+from support.fakes.disk import Died
 
 from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.kv.command_format import encode_put

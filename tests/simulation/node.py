@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any, Callable
 
-from support.fake_disk import Died
+from support.fakes.disk import Died
 
 from raftctl.cluster.hello import NOTICE, PEER, RAFT, VERSION, Hello
 from raftctl.cluster.members.bootstrap import Bootstrap

@@ -9,7 +9,7 @@ from copy import deepcopy
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
-from support.fake_disk import Died
+from support.fakes.disk import Died
 
 from raftctl.cli.data import recover
 from raftctl.cli.data.backup import NO_DATA

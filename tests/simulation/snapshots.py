@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Callable
 
-from support.fake_disk import Died
+from support.fakes.disk import Died
 
 from raftctl.cluster.store.consistency import Digest
 from raftctl.kv.snapshot_format import Image

@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
-from support.cluster import Host, wait_for
+from support.live.cluster import Host, wait_for
 
 from raftctl.cluster.store.snapshot_schedule import LOG_BYTES
 from raftctl.util.errors import RaftctlError

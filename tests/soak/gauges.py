@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Sequence
 
-from support.cluster import Host, has_exited
+from support.live.cluster import Host, has_exited
 
 from soak.verdict import Metric, Readings
 

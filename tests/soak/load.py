@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import ClassVar
 
-from support.cluster import Cluster, Host
 from support.keys import write_secret
+from support.live.cluster import Cluster, Host
 
 from raftctl import actions, client
 from raftctl.net.protocol import CommandError

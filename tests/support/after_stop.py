@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.cluster import raftctl
+from support.live.cluster import raftctl
 
 # No test waits for this election timeout, so a failover within SOON_S shows that the term was released.
 LONG_ELECTIONS = {"election min": "20 seconds", "election max": "25 seconds", "heartbeat": "200 ms"}

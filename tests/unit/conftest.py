@@ -3,7 +3,7 @@
 import functools
 
 import pytest
-from support.fake_daemon import run_with_daemon
+from support.fakes.daemon import run_with_daemon
 
 from raftctl.net.probe import ProbeResult
 

@@ -16,9 +16,9 @@ import threading
 import time
 
 import pytest
-from support.cluster import NEVER_S
+from support.fakes.release_peer import Peer
 from support.journal_file import write_journal
-from support.release_peer import Peer
+from support.live.cluster import NEVER_S
 
 from raftctl.cli import after_stop
 from raftctl.cli.after_stop import Cleanup, ExitedNode

@@ -9,9 +9,9 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from support.cluster import PROGRAM
-from support.facts import row
-from support.fake_daemon import FakeDaemon
+from support.fakes.daemon import FakeDaemon
+from support.live.cluster import PROGRAM
+from support.samples.facts import row
 
 from raftctl.actions import KeysReply
 from raftctl.cli import completion

@@ -11,8 +11,8 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from support.bootstrapping import fresh, node
-from support.fake_daemon import FakeDaemon
+from support.fakes.daemon import FakeDaemon
+from support.in_memory.bootstrapping import fresh, node
 from support.paths import TOP
 
 from raftctl.cli import output

@@ -6,7 +6,7 @@ import os
 import signal
 
 import pytest
-from support.cluster import NEVER_S, has_exited, wait_for
+from support.live.cluster import NEVER_S, has_exited, wait_for
 
 from raftctl.cli import process
 from raftctl.cli.process import FORWARDED_SIGNALS, Prefork, Waiter

@@ -6,7 +6,7 @@ import errno
 import os
 import subprocess
 
-from support.cluster import has_exited
+from support.live.cluster import has_exited
 
 from raftctl.cli import reaper
 from raftctl.util import linux, process_groups

@@ -6,8 +6,8 @@ import subprocess
 from types import SimpleNamespace
 
 import pytest
-from support.config_files import SINGLE, write_config
 from support.journal_file import write_journal
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl.cli import after_stop, soft_reboot
 from raftctl.cli.main import main

@@ -4,9 +4,9 @@ import json
 import shlex
 
 import pytest
-from support.config_files import SINGLE, write_config
-from support.fake_daemon import FakeDaemon
+from support.fakes.daemon import FakeDaemon
 from support.preflight import run_rules
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl.cli import output
 from raftctl.cli.cluster import history

@@ -11,12 +11,12 @@ import threading
 from pathlib import Path
 
 import pytest
-from support.config_files import CLUSTER, write_config
-from support.fake_daemon import FakeDaemon
-from support.fake_network import DEADLINE_S
-from support.install_host import World
+from support.fakes.daemon import FakeDaemon
+from support.fakes.peer_sockets import DEADLINE_S
+from support.fakes.systemd_host import World
 from support.keys import write_secret
 from support.paths import TOP
+from support.samples.config_files import CLUSTER, write_config
 
 from raftctl import actions, client, ipc
 from raftctl.cli.main import main

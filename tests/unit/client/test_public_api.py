@@ -10,8 +10,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.fake_daemon import FakeDaemon
-from support.fake_network import DEADLINE_S
+from support.fakes.daemon import FakeDaemon
+from support.fakes.peer_sockets import DEADLINE_S
 from support.paths import TOP
 
 from raftctl import client

@@ -11,8 +11,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.config_files import write_config
-from support.fake_network import DEADLINE_S
+from support.fakes.peer_sockets import DEADLINE_S
+from support.samples.config_files import write_config
 
 from raftctl import actions, client
 from raftctl.client import CommandClient, Selection, at

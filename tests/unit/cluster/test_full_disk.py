@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from support.raft_leader import MS, Leader
+from support.in_memory.raft_leader import MS, Leader
 
 from raftctl.raft.configuration import Member, configuration, encode
 from raftctl.raft.core import Core

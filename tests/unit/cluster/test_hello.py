@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from support.fake_network import hello, supervisor
+from support.fakes.peer_sockets import hello, supervisor
 
 from raftctl.cluster.hello import decode_greeting, decode_hello, encode_hello
 from raftctl.cluster.peers.admission import PeerRefusalCode, check_hello, is_compatible

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.raft_node import MS, Node, ack
+from support.in_memory.raft_node import MS, Node, ack
 
 from raftctl.raft.disk_health import HANG_NS, MAX_HANG_NS, RESET_NS, HangWatch
 from raftctl.raft.inputs import (

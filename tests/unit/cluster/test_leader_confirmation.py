@@ -1,6 +1,6 @@
 """The request with which `raftctl state` has a quorum confirm the leader (P2.7)."""
 
-from support.fake_cluster import bootstrapped
+from support.in_memory.nodes import bootstrapped
 
 from raftctl.cluster.store.requests import RequestKind
 from raftctl.kv.command_format import encode_put

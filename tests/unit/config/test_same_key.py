@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.config_files import write_config
 from support.keys import write_secret
+from support.samples.config_files import write_config
 
 from raftctl.config.loader import load
 from raftctl.util.errors import UsageError

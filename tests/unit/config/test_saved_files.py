@@ -7,9 +7,9 @@ import lzma
 from pathlib import Path
 
 import pytest
-from support.config_files import write_config
-from support.fake_daemon import FakeDaemon
+from support.fakes.daemon import FakeDaemon
 from support.keys import KEY_A, KEY_B
+from support.samples.config_files import write_config
 
 from raftctl.cli.main import main
 from raftctl.config import locate

@@ -11,8 +11,8 @@ import subprocess
 import sys
 
 import pytest
-from support.config_files import SINGLE, write_config
 from support.paths import TOP
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl.config import interpreter
 from raftctl.config.loader import load

@@ -7,9 +7,9 @@ import subprocess
 import sys
 
 import pytest
-from support.config_files import SINGLE, write_config
 from support.keys import KEY_A, KEY_B, write_secret
 from support.paths import TOP
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl.config.secret_file import read_secrets
 from raftctl.util.errors import UsageError

@@ -1,7 +1,7 @@
 """The key "watchdog"."""
 
 import pytest
-from support.config_files import CLUSTER, SINGLE, write_config
+from support.samples.config_files import CLUSTER, SINGLE, write_config
 
 from raftctl.config.loader import load
 from raftctl.config.reloading import compare

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.controller import Host, S
+from support.in_memory.controller import Host, S
 
 from raftctl.failover.checks.monitors import waiting_state
 from raftctl.failover.model import (

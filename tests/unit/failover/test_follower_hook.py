@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from support.controller import Host
+from support.in_memory.controller import Host
 
 from raftctl.config.loader import load
 from raftctl.config.reloading import compare, update

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.future_kind import FutureKind
+from support.fakes.future_kind import FutureKind
 
 from raftctl.failover.model import Kind, Resource
 from raftctl.failover.plan import plan_changes

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support import controller
-from support.controller import S
+from support.in_memory import controller
+from support.in_memory.controller import S
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from support.snapshotting import by_role, three, write
+from support.in_memory.snapshotting import by_role, three, write
 
 from raftctl.kv import key_index, state_machine
 from raftctl.kv.command_format import encode_delete, encode_put

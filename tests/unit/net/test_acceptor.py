@@ -8,7 +8,7 @@ import socket
 import threading
 
 import pytest
-from support.fake_network import DEADLINE_S, LONG_S, wait_until
+from support.fakes.peer_sockets import DEADLINE_S, LONG_S, wait_until
 
 from raftctl.net import acceptor
 from raftctl.net.acceptor import OpenConnections, is_closed

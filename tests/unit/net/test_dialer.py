@@ -10,7 +10,7 @@ import threading
 import time
 
 import pytest
-from support.fake_network import (
+from support.fakes.peer_sockets import (
     DEADLINE_S,
     LONG_NS,
     LONG_S,

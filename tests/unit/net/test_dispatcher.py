@@ -9,7 +9,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from support.fake_network import DEADLINE_S, wait_until
+from support.fakes.peer_sockets import DEADLINE_S, wait_until
 
 from raftctl.net.rpc import Dispatcher
 

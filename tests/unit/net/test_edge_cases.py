@@ -13,8 +13,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from support.fake_cluster import bootstrapped
-from support.fake_network import (
+from support.fakes.peer_sockets import (
     DEADLINE_S,
     LONG_NS,
     LONG_S,
@@ -25,8 +24,9 @@ from support.fake_network import (
     shake,
     wait_until,
 )
-from support.rpc_server import BlockingNode, exchange, serving
-from support.status_cluster import StatusProbe, roles
+from support.fakes.rpc_server import BlockingNode, exchange, serving
+from support.in_memory.nodes import bootstrapped
+from support.in_memory.status_cluster import StatusProbe, roles
 
 from raftctl import actions
 from raftctl.client import CommandClient, transport

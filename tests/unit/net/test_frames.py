@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 
 import pytest
-from support.fake_network import feed
+from support.fakes.peer_sockets import feed
 
 from raftctl.net import frames
 from raftctl.net.frames import MESSAGE_LIMIT, MORE, PART, Frame, FrameReader, encode

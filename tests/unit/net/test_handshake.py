@@ -9,7 +9,7 @@ import sys
 import time
 
 import pytest
-from support.fake_network import DEADLINE_S, admit, feed, hello, run_handshake, wire
+from support.fakes.peer_sockets import DEADLINE_S, admit, feed, hello, run_handshake, wire
 from support.keys import KEY_A, KEY_B
 from support.paths import TOP
 

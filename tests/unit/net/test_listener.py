@@ -13,7 +13,7 @@ import sys
 import threading
 
 import pytest
-from support.fake_network import (
+from support.fakes.peer_sockets import (
     DEADLINE_S,
     LONG_NS,
     LONG_S,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_cluster import World
+from support.in_memory.nodes import World
 
 from raftctl.cluster.hello import CLUSTER_ID, RAFT, SUPERVISOR, WELCOME
 from raftctl.cluster.peers.admission import MAX_ANNOUNCEMENTS, PeerClusters, SeenPeers

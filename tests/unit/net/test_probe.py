@@ -3,7 +3,7 @@
 import socket
 
 import pytest
-from support.fake_network import OTHER, SECRET, EventLog, hello
+from support.fakes.peer_sockets import OTHER, SECRET, EventLog, hello
 
 from raftctl.net.handshake import LockedSeenPeers
 from raftctl.net.listener import PeerServer

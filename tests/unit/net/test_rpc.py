@@ -15,7 +15,7 @@ import tempfile
 import threading
 
 import pytest
-from support.fake_network import (
+from support.fakes.peer_sockets import (
     DEADLINE_S,
     LONG_S,
     EventLog,
@@ -25,7 +25,7 @@ from support.fake_network import (
     read_line,
     wait_until,
 )
-from support.rpc_server import BlockingNode, Node, exchange, limit_send_buffer, serving, unix
+from support.fakes.rpc_server import BlockingNode, Node, exchange, limit_send_buffer, serving, unix
 
 from raftctl.actions import ACTIONS
 from raftctl.net import acceptor, permissions, rpc, sockets, unix_socket

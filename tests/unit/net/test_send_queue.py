@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_network import SECRET, admit, feed, hello, run_handshake
+from support.fakes.peer_sockets import SECRET, admit, feed, hello, run_handshake
 
 from raftctl.net.frames import MESSAGE_LIMIT, PART_SIZE, Frame, FrameReader
 from raftctl.net.handshake import Handshake

@@ -8,8 +8,8 @@ import sys
 from unittest import mock
 
 import pytest
-from support.fake_network import connect, read_all, wait_until
-from support.rpc_server import serving
+from support.fakes.peer_sockets import connect, read_all, wait_until
+from support.fakes.rpc_server import serving
 
 from raftctl.net import acceptor, rpc
 from raftctl.net.acceptor import set_kernel_timeout

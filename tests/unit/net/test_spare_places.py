@@ -7,8 +7,8 @@ import json
 import os
 
 import pytest
-from support.fake_network import DEADLINE_S, connect, read_all, wait_until
-from support.rpc_server import exchange, serving, unix
+from support.fakes.peer_sockets import DEADLINE_S, connect, read_all, wait_until
+from support.fakes.rpc_server import exchange, serving, unix
 
 CAP = 8
 SPARE = 2

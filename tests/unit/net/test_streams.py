@@ -8,8 +8,7 @@ import socket
 import threading
 
 import pytest
-from support.cluster import free_ports
-from support.fake_network import (
+from support.fakes.peer_sockets import (
     DEADLINE_S,
     LONG_NS,
     SECRET,
@@ -22,6 +21,7 @@ from support.fake_network import (
     wait_until,
     wire,
 )
+from support.live.cluster import free_ports
 
 from raftctl.cluster.hello import RAFT
 from raftctl.cluster.networks import Network

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from support.facts import address, cluster_facts, node_status, report, row
+from support.samples.facts import address, cluster_facts, node_status, report, row
 
 from raftctl.cli.cluster.status import describe
 from raftctl.failover.database.rules import (

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.facts import address, cluster_facts, node_status, report, row
-from support.fake_network import hello
+from support.fakes.peer_sockets import hello
+from support.samples.facts import address, cluster_facts, node_status, report, row
 
 from raftctl.cluster.bootstrap_status import Waiting, WaitingFor
 from raftctl.cluster.hello import ClusterState

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.facts import cluster_facts, report, row
 from support.keys import KEY_A, KEY_B, KEY_C
+from support.samples.facts import cluster_facts, report, row
 
 from raftctl.config.schema import Check, NodeConfig
 from raftctl.failover.model import Script

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from support.facts import address, row
+from support.samples.facts import address, row
 
 from raftctl.observe.doctor import examine, to_finding
 from raftctl.observe.problems import Problem, ProblemCode, Severity

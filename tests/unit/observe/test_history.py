@@ -6,8 +6,8 @@ import threading
 import time
 
 import pytest
-from support.fake_cluster import World, bootstrapped
-from support.status_cluster import StatusProbe
+from support.in_memory.nodes import World, bootstrapped
+from support.in_memory.status_cluster import StatusProbe
 
 from raftctl.cluster.hello import PEER, RAFT, SUPERVISOR
 from raftctl.cluster.leader_changes import Downtime, Election, LeaderChange

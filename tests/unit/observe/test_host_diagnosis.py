@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.facts import host_facts, node_status
+from support.samples.facts import host_facts, node_status
 
 from raftctl import ipc
 from raftctl.cluster.visible_state import SilentHost, Wait

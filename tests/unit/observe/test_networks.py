@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from support.facts import address, cluster_facts, report, row
+from support.samples.facts import address, cluster_facts, report, row
 
 from raftctl.cluster.networks import Network
 from raftctl.observe.diagnosis import diagnose

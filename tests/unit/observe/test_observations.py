@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.facts import address, report, row
+from support.samples.facts import address, report, row
 
 from raftctl import ipc
 from raftctl.failover.causes import Reason

@@ -10,7 +10,7 @@ import subprocess
 from html.parser import HTMLParser
 
 import pytest
-from support.page_scenes import EVIL, NOW_S, SCENES, overview, row
+from support.samples.page_scenes import EVIL, NOW_S, SCENES, overview, row
 
 from raftctl.observe import page as overview_page
 from raftctl.observe.page import CAUSE_LIMIT, render, render_failure

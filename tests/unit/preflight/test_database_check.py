@@ -6,7 +6,7 @@ import io
 from types import SimpleNamespace
 
 import pytest
-from support.fake_hooks import node
+from support.fakes.hook_processes import node
 from support.preflight import find_value_warnings
 
 from raftctl.config.schema import Config, Replication

@@ -6,8 +6,8 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from support.config_files import SINGLE, write_config
-from support.install_host import World
+from support.fakes.systemd_host import World
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl import client
 from raftctl.cli.install import apply, check_config, rolling_restart, svcinstall

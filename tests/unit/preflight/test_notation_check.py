@@ -5,7 +5,7 @@ import os
 import re
 
 import pytest
-from support.config_files import write_config
+from support.samples.config_files import write_config
 
 from raftctl.cli.main import main
 from raftctl.config.interpreter import script_argv

@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.config_files import SINGLE, write_config
 from support.directories import populate
-from support.install_host import World
+from support.fakes.systemd_host import World
 from support.keys import write_secret
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl import client, ipc
 from raftctl.cli.cluster import host_check

@@ -7,7 +7,7 @@ import threading
 from unittest.mock import Mock
 
 import pytest
-from support.config_files import SINGLE, write_config
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl.config.loader import load
 from raftctl.failover.model import Report, State

@@ -8,7 +8,7 @@ import os
 import re
 
 import pytest
-from support.fake_systemctl import FakeSystemctl
+from support.fakes.systemctl import FakeSystemctl
 from support.journal_file import write_journal
 from support.preflight import find_unit_warnings, run_rules
 

@@ -4,7 +4,7 @@ import json
 from types import SimpleNamespace
 
 import pytest
-from support.config_files import SINGLE, write_config
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl import client
 from raftctl.cli.install import check_config

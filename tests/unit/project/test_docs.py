@@ -6,8 +6,8 @@ import subprocess
 import sys
 
 import pytest
-from support.cluster import raftctl
 from support.keys import write_secret
+from support.live.cluster import raftctl
 from support.man_pages import PAGES, literals, page
 from support.paths import TOP
 from support.readme import Section

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 import pytest
-from support.config_files import write_config
+from support.samples.config_files import write_config
 
 from raftctl.cli.install import unit_file
 from raftctl.config.loader import load

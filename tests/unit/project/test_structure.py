@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from support.fake_daemon import FakeDaemon
+from support.fakes.daemon import FakeDaemon
 from support.keys import write_secret
 from support.paths import TOP
 from support.set_iteration import find_set_iteration

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.raft_leader import BODY, MS, Leader
+from support.in_memory.raft_leader import BODY, MS, Leader
 
 from raftctl.raft.configuration import Member, configuration, encode
 from raftctl.raft.core import APPLY_STEP, Core

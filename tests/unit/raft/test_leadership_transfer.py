@@ -6,7 +6,7 @@ See also the scenarios `transfer_*`, `token_*` and `timeout_now_*`.
 from __future__ import annotations
 
 import pytest
-from support.raft_node import MS, ack, follower, leader  # noqa: F401 (fixtures)
+from support.in_memory.raft_node import MS, ack, follower, leader  # noqa: F401 (fixtures)
 
 from raftctl.raft.inputs import (
     CANDIDATE,

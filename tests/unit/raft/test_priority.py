@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.raft_node import MS, Node, ack, follower, leader  # noqa: F401  (fixtures)
+from support.in_memory.raft_node import MS, Node, ack, follower, leader  # noqa: F401  (fixtures)
 
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import (

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import ClassVar
 
 import pytest
-from support.cluster import NEVER_S
-from support.fake_hooks import MS, FakeLoop
+from support.fakes.hook_processes import MS, FakeLoop
+from support.live.cluster import NEVER_S
 
 from raftctl.config import schema
 from raftctl.config.schema import Check, NodeConfig

@@ -7,7 +7,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
-from support.fake_hooks import LOG, FakeLoop
+from support.fakes.hook_processes import LOG, FakeLoop
 
 from raftctl.failover.causes import Cause, Reason
 from raftctl.resources.context import NodeContext

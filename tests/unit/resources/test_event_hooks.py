@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 import pytest
-from support.fake_hooks import (
+from support.fakes.hook_processes import (
     FAILED,
     LOG,
     MS,

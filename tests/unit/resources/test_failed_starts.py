@@ -6,9 +6,9 @@ import os
 import threading
 
 import pytest
-from support.cluster import WAIT_TIMEOUT_S
-from support.fake_hooks import LOG, FakeLoop, node
-from support.fake_systemctl import FakeSystemctl
+from support.fakes.hook_processes import LOG, FakeLoop, node
+from support.fakes.systemctl import FakeSystemctl
+from support.live.cluster import WAIT_TIMEOUT_S
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason

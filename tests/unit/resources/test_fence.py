@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_daemon import FakeDaemon
-from support.fake_hooks import FAILED, OK, OTHER, OWN, FakeProcess, World, events, running
-from support.fencing import awaiting_fence
-from support.takeover_node import Node, at, log_with_open_record
-from support.three_nodes import ThreeNodes
+from support.fakes.daemon import FakeDaemon
+from support.fakes.hook_processes import FAILED, OK, OTHER, OWN, FakeProcess, World, events, running
+from support.in_memory.fencing import awaiting_fence
+from support.in_memory.takeover_node import Node, at, log_with_open_record
+from support.in_memory.three_nodes import ThreeNodes
 
 from raftctl import ipc
 from raftctl.cluster.leadership.takeover import LeaderView

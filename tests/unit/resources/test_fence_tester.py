@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_hooks import FAILED, SECOND, FakeProcess, World, exit_all, running
+from support.fakes.hook_processes import FAILED, SECOND, FakeProcess, World, exit_all, running
 
 from raftctl import ipc
 from raftctl.failover.model import Script

@@ -6,7 +6,7 @@ import itertools
 import time
 
 import pytest
-from support.fake_hooks import LOG, SECOND, FakeLoop
+from support.fakes.hook_processes import LOG, SECOND, FakeLoop
 from support.keys import KEY_A, KEY_B
 
 from raftctl.config.schema import NodeConfig

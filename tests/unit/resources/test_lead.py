@@ -13,9 +13,9 @@ import time
 from unittest import mock
 
 import pytest
-from support.cluster import NEVER_S, has_exited
-from support.lead_commands import world  # noqa: F401 (fixtures)
-from support.live_resources import TIMEOUT_S
+from support.fakes.lead_client import world  # noqa: F401 (fixtures)
+from support.live.cluster import NEVER_S, has_exited
+from support.live.resource_manager import TIMEOUT_S
 
 from raftctl import ipc
 from raftctl.failover import controller

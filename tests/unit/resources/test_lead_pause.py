@@ -7,8 +7,8 @@ import signal
 import subprocess
 
 import pytest
-from support.lead_commands import World
-from support.live_resources import PAUSE, RESUME, TIMEOUT_S
+from support.fakes.lead_client import World
+from support.live.resource_manager import PAUSE, RESUME, TIMEOUT_S
 
 from raftctl.failover.model import Notice, Signal, State
 from raftctl.net import permissions

@@ -6,7 +6,7 @@ import json
 import time
 
 import pytest
-from support.lead_commands import World
+from support.fakes.lead_client import World
 
 from raftctl import ipc
 from raftctl.ipc import LeadState

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_hooks import OWN, FakeLoop
+from support.fakes.hook_processes import OWN, FakeLoop
 
 from raftctl import ipc
 from raftctl.failover.model import ClusterView

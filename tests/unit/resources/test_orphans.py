@@ -4,7 +4,7 @@ import contextlib
 import logging
 import subprocess
 
-from support.cluster import has_exited, wait_for
+from support.live.cluster import has_exited, wait_for
 
 from raftctl.failover.model import Call, Kind, Op, Resource
 from raftctl.resources.context import NodeContext

@@ -14,7 +14,7 @@ import threading
 import time
 
 import pytest
-from support.cluster import NEVER_S
+from support.live.cluster import NEVER_S
 from support.paths import TOP
 
 from raftctl.config import permissions

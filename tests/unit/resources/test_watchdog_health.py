@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from support.fake_hooks import LOG, FakeLoop, node
+from support.fakes.hook_processes import LOG, FakeLoop, node
 
 from raftctl import ipc
 from raftctl.failover.causes import Cause, Reason

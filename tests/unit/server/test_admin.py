@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from support.admin_node import MEMBERS, ROOT, Node
-from support.fake_cluster import World
+from support.fakes.admin_node import MEMBERS, ROOT, Node
+from support.in_memory.nodes import World
 
 from raftctl.cluster.leadership.switchover import encode_transfer
 from raftctl.cluster.records import encode_record

@@ -7,7 +7,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from support.rpc_server import serving
+from support.fakes.rpc_server import serving
 
 from raftctl.actions import ACTIONS, READ, PackedEntry, ReadRequest
 from raftctl.client import CommandClient

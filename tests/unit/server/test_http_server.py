@@ -10,7 +10,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from support.cluster import NEVER_S
+from support.live.cluster import NEVER_S
 
 from raftctl.server import http_server
 from raftctl.server.http_server import HEAD_LIMIT, HttpServer, Page, read_head, reply_to, text_page

@@ -6,7 +6,7 @@ import threading
 import time
 from types import SimpleNamespace
 
-from support.cluster import NEVER_S, wait_for
+from support.live.cluster import NEVER_S, wait_for
 
 from raftctl.server.inbox import FRAME_BYTES_LIMIT, FRAME_COST, TICK_LIMIT, Inbox
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from support.cluster import NEVER_S
+from support.live.cluster import NEVER_S
 
 from raftctl.net.listener import FrameIn
 from raftctl.observe.metrics import Counters

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from support import fake_cluster
-from support.fake_network import hello, supervisor
+from support.fakes.peer_sockets import hello, supervisor
+from support.in_memory import nodes
 
 from raftctl.net.dialer import SILENT_ELECTIONS
 from raftctl.raft.configuration import Configuration, Member
@@ -190,7 +190,7 @@ def test_checks_are_rate_limited():
 def watch_quorum(node):
     """Have `node` watch its quorum as `server/loop.py` does."""
     contacts = Contacts()
-    node.quorum = Quorum(node.instance, contacts, fake_cluster.TIMING.election_max)
+    node.quorum = Quorum(node.instance, contacts, nodes.TIMING.election_max)
     publish = node.publish
     receive = node.replica.receive
     accepted = node.replica.accepted
@@ -216,7 +216,7 @@ def test_new_leader_reports_the_regained_quorum_promptly():
     """Handshake, election and first commit can fall between two checks, and an idle leader rarely checks."""
     delays = []
     for span_ms in range(5000, 7000, 50):
-        world, _ = fake_cluster.bootstrapped()
+        world, _ = nodes.bootstrapped()
         for node in world.nodes.values():
             watch_quorum(node)
         world.run(1000)

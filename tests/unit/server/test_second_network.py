@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from support.config_files import write_config
 from support.preflight import run_rules
+from support.samples.config_files import write_config
 
 from raftctl.config.loader import load
 from raftctl.net.endpoints import has_second_address, known_ips

@@ -6,7 +6,7 @@ import queue
 from unittest.mock import Mock
 
 import pytest
-from support.fake_disk import FakeDisk, HungDisk
+from support.fakes.disk import FakeDisk, HungDisk
 
 from raftctl.kv.command_format import encode_put
 from raftctl.kv.state_machine import Store

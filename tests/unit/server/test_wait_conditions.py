@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
-from support.status_replies import read_status
+from support.samples.status_replies import read_status
 
 from raftctl.actions import WaitRequest
 from raftctl.net.permissions import Caller

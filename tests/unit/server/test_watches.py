@@ -7,8 +7,8 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from support.cluster import NEVER_S
-from support.fake_network import DEADLINE_S
+from support.fakes.peer_sockets import DEADLINE_S
+from support.live.cluster import NEVER_S
 
 from raftctl.actions import TOO_MANY_WATCHERS, WatchRequest
 from raftctl.cluster.store.key_changes import ChangeTracker, KeyRange

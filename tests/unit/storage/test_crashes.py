@@ -6,7 +6,7 @@ import os
 import random
 
 import pytest
-from support.fake_disk import Died, FakeDisk
+from support.fakes.disk import Died, FakeDisk
 
 from raftctl.raft.messages import COMMAND, Entry, HardState, Position, SnapshotMark, Write
 from raftctl.storage import wal as wal_module

@@ -8,7 +8,7 @@ import re
 import pytest
 from support import disk_lifecycle
 from support.disk_lifecycle import DATA, SEGMENT, Workload, entries, opened
-from support.fake_disk import FakeDisk
+from support.fakes.disk import FakeDisk
 
 from raftctl.raft.configuration import Member, configuration, encode
 from raftctl.raft.messages import Chunk, Position, SnapshotMark, Write

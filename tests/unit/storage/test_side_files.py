@@ -8,7 +8,7 @@ import os
 import random
 
 import pytest
-from support.fake_disk import Died, FakeDisk
+from support.fakes.disk import Died, FakeDisk
 
 from raftctl.raft.messages import COMMAND, Entry, HardState, Write
 from raftctl.storage import side_files

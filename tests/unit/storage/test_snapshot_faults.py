@@ -8,7 +8,7 @@ import queue
 from types import SimpleNamespace
 
 import pytest
-from support.snapshotting import by_role, index_of, three, write
+from support.in_memory.snapshotting import by_role, index_of, three, write
 
 from raftctl.cli.data.recover import first_position, read_survivor, write_data
 from raftctl.kv.state_machine import Store

@@ -6,7 +6,7 @@ import queue
 import threading
 
 import pytest
-from support.fake_disk import FakeDisk, HungDisk
+from support.fakes.disk import FakeDisk, HungDisk
 
 from raftctl.raft.messages import COMMAND, Entry, HardState, Write
 from raftctl.storage import wal as wal_module

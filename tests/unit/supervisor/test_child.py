@@ -11,9 +11,9 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from support.cluster import NEVER_S
+from support.fakes.release_peer import Peer
+from support.live.cluster import NEVER_S
 from support.paths import TOP
-from support.release_peer import Peer
 
 from raftctl import ipc
 from raftctl.cluster import hello

@@ -8,8 +8,8 @@ import os
 import threading
 
 import pytest
-from support.cluster import wait_for
 from support.keys import KEY_A, KEY_B
+from support.live.cluster import wait_for
 
 from raftctl import ipc
 from raftctl.cli.cluster import host_check

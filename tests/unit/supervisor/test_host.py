@@ -5,7 +5,18 @@ from __future__ import annotations
 import os
 
 import pytest
-from support.fake_hooks import FAILED, OK, OTHER, OWN, SECOND, FakeProcess, World, events, exit_all, running
+from support.fakes.hook_processes import (
+    FAILED,
+    OK,
+    OTHER,
+    OWN,
+    SECOND,
+    FakeProcess,
+    World,
+    events,
+    exit_all,
+    running,
+)
 
 from raftctl import ipc
 from raftctl.failover.causes import Reason

@@ -5,9 +5,9 @@ from __future__ import annotations
 import socket
 
 import pytest
-from support.cluster import NEVER_S, WAIT_TIMEOUT_S
+from support.fakes.release_peer import Peer
 from support.keys import KEY_A, KEY_B
-from support.release_peer import Peer
+from support.live.cluster import NEVER_S, WAIT_TIMEOUT_S
 
 from raftctl.cluster import hello
 from raftctl.cluster.hello import SUPERVISOR, VERSION, Hello

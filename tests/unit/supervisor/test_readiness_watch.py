@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 import pytest
-from support.fake_hooks import LOG, MS, FakeLoop, node
-from support.fake_systemctl import FakeSystemctl
+from support.fakes.hook_processes import LOG, MS, FakeLoop, node
+from support.fakes.systemctl import FakeSystemctl
 
 from raftctl import ipc
 from raftctl.failover.model import Report, State

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from support.cluster import Host, Reply, wait_for
+from support.live.cluster import Host, Reply, wait_for
 from support.paths import TOP
 
 pytestmark = pytest.mark.slow
@@ -47,7 +47,7 @@ def test_a_misspelled_field_ends_a_wait():
 
 def test_a_lab_program_that_cannot_run_exits_nonzero(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(TESTS / "lab"))
-    import hosts
+    from harness import hosts
 
     (tmp_path / "lab").write_text("raise SystemExit('needs root')")
     monkeypatch.setattr(hosts, "LAB", str(tmp_path / "lab"))

@@ -10,8 +10,8 @@ from support.paths import TOP
 
 sys.path.insert(0, str(TOP / "tests" / "lab"))
 
-import clients
-from clients import DONE, FOREVER, REFUSED, UNKNOWN
+from harness import clients
+from harness.clients import DONE, FOREVER, REFUSED, UNKNOWN
 
 
 def lines(*history):

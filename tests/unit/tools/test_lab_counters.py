@@ -13,8 +13,8 @@ from support.paths import TOP
 
 sys.path.insert(0, str(TOP / "tests" / "lab"))
 
-from counters import Counter
-from hosts import Failed, wait_for
+from harness.counters import Counter
+from harness.hosts import Failed, wait_for
 
 # A stand-in for `lab run HOST -- COMMAND` that runs the command locally.
 HERE = ["sh", "-c", 'shift 3; exec "$@"', "lab"]

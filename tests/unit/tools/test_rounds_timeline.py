@@ -11,7 +11,7 @@ from rounds import timeline
 from rounds.command import UNGUARANTEED_PERIOD, halves, sequence
 from rounds.faults import FAULTS, HOOKS, LEAD
 from rounds.timeline import Run
-from support import application
+from support.live import locking_application
 
 
 def lines(text):
@@ -98,7 +98,7 @@ def test_next_instance_logs_the_kill_of_its_predecessor(tmp_path):
     def begin(host):
         before = words(tmp_path).count((host, "begin"))
         process = subprocess.Popen(
-            [sys.executable, application.__file__, str(tmp_path), host, "0"],
+            [sys.executable, locking_application.__file__, str(tmp_path), host, "0"],
             env=dict(os.environ, RAFTCTL_EVENT="lead"),
             stdout=subprocess.DEVNULL,
         )
@@ -129,7 +129,7 @@ def test_next_instance_logs_the_kill_of_its_predecessor(tmp_path):
     events = [
         (int(time), host, event)
         for time, host, event, _ in (
-            line.split() for line in (tmp_path / application.LOG).read_text().splitlines()
+            line.split() for line in (tmp_path / locking_application.LOG).read_text().splitlines()
         )
     ]
     assert timeline.overlaps(events) == []
@@ -137,5 +137,5 @@ def test_next_instance_logs_the_kill_of_its_predecessor(tmp_path):
 
 
 def words(directory):
-    log = directory / application.LOG
+    log = directory / locking_application.LOG
     return [tuple(line.split()[1:3]) for line in log.read_text().splitlines()] if log.exists() else []

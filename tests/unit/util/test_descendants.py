@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from support.cluster import has_exited, wait_for
+from support.live.cluster import has_exited, wait_for
 from support.paths import TOP
 
 from raftctl.util import descendants, process_groups

@@ -8,7 +8,7 @@ import signal
 import subprocess
 
 import pytest
-from support.fake_hooks import MS, FakeLoop
+from support.fakes.hook_processes import MS, FakeLoop
 
 from raftctl.util import process_groups
 from raftctl.util.event_loop import Loop

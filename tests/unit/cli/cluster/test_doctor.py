@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from support.fake_daemon import FakeDaemon
-from support.status_replies import HEALTHY, STATUS
+from support.fakes.daemon import FakeDaemon
+from support.samples.status_replies import HEALTHY, STATUS
 
 from raftctl.cli.cluster import doctor
 from raftctl.cli.main import main

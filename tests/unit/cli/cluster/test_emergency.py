@@ -10,10 +10,10 @@ import logging
 import os
 
 import pytest
-from support.fake_kernel_disk import DEVICE, mount_disk
-from support.fake_systemctl import FakeSystemctl
-from support.future_kind import FutureKind
-from support.live_resources import LiveResources
+from support.fakes.block_device import DEVICE, mount_disk
+from support.fakes.future_kind import FutureKind
+from support.fakes.systemctl import FakeSystemctl
+from support.live.resource_manager import LiveResources
 
 from raftctl import ipc
 from raftctl.cli.cluster import emergency

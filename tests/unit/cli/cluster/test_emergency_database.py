@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_database import FakeDatabase
-from support.fake_hooks import node
+from support.fakes.database_agent import FakeDatabase
+from support.fakes.hook_processes import node
 
 from raftctl.cli.cluster import emergency_database
 from raftctl.config.schema import Replication

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from support.fake_daemon import FakeDaemon
+from support.fakes.daemon import FakeDaemon
 
 from raftctl.cli.cluster.history import parse_since
 from raftctl.cli.main import main

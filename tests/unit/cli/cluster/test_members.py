@@ -7,7 +7,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from support.fake_daemon import FakeDaemon
+from support.fakes.daemon import FakeDaemon
 
 from raftctl.cli.cluster import members
 

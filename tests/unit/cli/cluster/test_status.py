@@ -9,8 +9,8 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from support.fake_daemon import FakeDaemon
-from support.status_replies import HEALTHY, MEMBERS, STATE, STATUS, member, read_status
+from support.fakes.daemon import FakeDaemon
+from support.samples.status_replies import HEALTHY, MEMBERS, STATE, STATUS, member, read_status
 
 from raftctl.cli import output
 from raftctl.cli.cluster import status

@@ -7,7 +7,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from support.fake_daemon import FakeDaemon
+from support.fakes.daemon import FakeDaemon
 
 from raftctl.cli.cluster import wait
 from raftctl.cli.main import main

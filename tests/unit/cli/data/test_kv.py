@@ -13,7 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from support.fake_daemon import FakeDaemon, run_with_daemon
+from support.fakes.daemon import FakeDaemon, run_with_daemon
 
 from raftctl.cli import output
 from raftctl.kv.rules import VALUE_LIMIT

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from support.fake_daemon import FakeDaemon, run_with_daemon
+from support.fakes.daemon import FakeDaemon, run_with_daemon
 from support.paths import TOP
 
 from raftctl.actions import BackupReply, decode_value

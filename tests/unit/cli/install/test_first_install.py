@@ -3,8 +3,8 @@
 import os
 
 import pytest
-from support.config_files import SINGLE, write_config
-from support.install_host import World
+from support.fakes.systemd_host import World
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl.cli.install import first_install
 from raftctl.cli.main import main

@@ -8,8 +8,8 @@ import shutil
 import sys
 
 import pytest
-from support.cluster import NEVER_S, processes, wait_for
-from support.fake_daemon import FakeDaemon, run_with_daemon
+from support.fakes.daemon import FakeDaemon, run_with_daemon
+from support.live.cluster import NEVER_S, processes, wait_for
 
 from raftctl.cli.install import hook_runner
 from raftctl.cli.main import main

@@ -8,9 +8,9 @@ import shutil
 import stat
 
 import pytest
-from support.cluster import processes
-from support.config_files import SINGLE, write_config
 from support.keys import KEY_A
+from support.live.cluster import processes
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl.cli.install import keygen
 from raftctl.cli.main import main

@@ -13,12 +13,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from support.config_files import CLUSTER, SINGLE, write_config
 from support.directories import populate
-from support.fake_daemon import FakeDaemon
-from support.install_host import World
+from support.fakes.daemon import FakeDaemon
+from support.fakes.systemd_host import World
 from support.journal_file import write_journal
 from support.keys import write_secret
+from support.samples.config_files import CLUSTER, SINGLE, write_config
 
 import raftctl
 from raftctl.cli.install import svcinstall, systemd_host

@@ -1,10 +1,10 @@
-"""The unit's ExecReload= while the node is down. tests/system/test_apply.py covers a running node."""
+"""The unit's ExecReload= while the node is down. tests/system/install/test_apply.py covers a running node."""
 
 import os
 import signal
 
 import pytest
-from support.config_files import SINGLE, write_config
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl.cli.main import main
 

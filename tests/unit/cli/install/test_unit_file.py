@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from support.config_files import CLUSTER, SINGLE, TWO, write_config
+from support.samples.config_files import CLUSTER, SINGLE, TWO, write_config
 
 from raftctl.cli.install import unit_file
 from raftctl.config import installed_unit

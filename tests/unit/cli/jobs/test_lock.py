@@ -9,7 +9,7 @@ import posix
 import types
 
 import pytest
-from support.cluster import has_exited, wait_for
+from support.live.cluster import has_exited, wait_for
 
 from raftctl.cli.commands import parse
 from raftctl.cli.jobs import common, enforcer, lock

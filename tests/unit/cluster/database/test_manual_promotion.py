@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.fake_databases import TAKEOVER_MS, running, stale_site
+from support.in_memory.database_servers import TAKEOVER_MS, running, stale_site
 
 from raftctl.cluster.database.manual_promotion import CHOICE_NS
 from raftctl.cluster.store.requests import RequestKind

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_databases import TAKEOVER_MS, running, stale_site
+from support.in_memory.database_servers import TAKEOVER_MS, running, stale_site
 
 from raftctl.cluster.database.position_exchange import PositionFrame
 from raftctl.cluster.hello import POSITION

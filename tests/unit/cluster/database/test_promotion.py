@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_databases import TAKEOVER_MS, Site, cut_link_at_demotion, running, stale_site
+from support.in_memory.database_servers import TAKEOVER_MS, Site, cut_link_at_demotion, running, stale_site
 
 from raftctl.failover.database.rules import EMPTY, UNKNOWN, DatabaseRole, UnfitReason
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_databases import MAX_LAG_MS, TAKEOVER_MS, cut_link_at_demotion, running
+from support.in_memory.database_servers import MAX_LAG_MS, TAKEOVER_MS, cut_link_at_demotion, running
 
 from raftctl.cluster.store.requests import RequestKind
 from raftctl.failover.database.rules import UNKNOWN, DatabaseRole, UnfitReason

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.fake_databases import MAX_LAG_MS, TAKEOVER_MS, running
+from support.in_memory.database_servers import MAX_LAG_MS, TAKEOVER_MS, running
 
 from raftctl.cluster.store.requests import RequestKind
 from raftctl.failover.database.rules import DatabaseRole, UnfitReason

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.reports import CRASH, FAILED_CHECK, RUNNING, STOP_FAILED, STOPPED, report
-from support.three_nodes import ThreeNodes
+from support.in_memory.three_nodes import ThreeNodes
+from support.samples.reports import CRASH, FAILED_CHECK, RUNNING, STOP_FAILED, STOPPED, report
 
 from raftctl.cluster.store.requests import NodeRequest, RequestKind
 from raftctl.failover.model import Eligibility, Notice

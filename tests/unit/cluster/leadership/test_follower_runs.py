@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_cluster import bootstrapped
+from support.in_memory.nodes import bootstrapped
 
 from raftctl.cluster.store.requests import FIRST_OWN_TOKEN, RequestKind
 from raftctl.failover.model import FollowerRuns, IdleRun, Report, StopRun

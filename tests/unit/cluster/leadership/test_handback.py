@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from support.reports import STOPPED, report
-from support.takeover_node import at
+from support.in_memory.takeover_node import at
+from support.samples.reports import STOPPED, report
 
 from raftctl.cluster.leadership.role import LeaderRole
 from raftctl.cluster.leadership.switchover import Switchovers

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_cluster import bootstrapped
-from support.fake_databases import MAX_LAG_MS, running
+from support.in_memory.database_servers import MAX_LAG_MS, running
+from support.in_memory.nodes import bootstrapped
 
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Report, State

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from support.paused_cluster import PausableCluster, pause_body
-from support.reports import LIMIT, STOP_FAILED, STOPPED, report
-from support.three_nodes import ThreeNodes
+from support.in_memory.paused_cluster import PausableCluster, pause_body
+from support.in_memory.three_nodes import ThreeNodes
+from support.samples.reports import LIMIT, STOP_FAILED, STOPPED, report
 
 from raftctl.cluster.leadership.maintenance import encode_pause_request
 from raftctl.cluster.leadership.takeover import NO_RECORD, LeaderView, Takeover

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from support.paused_cluster import PausableCluster
-from support.reports import RUNNING, STOPPED
+from support.in_memory.paused_cluster import PausableCluster
+from support.samples.reports import RUNNING, STOPPED
 
 from raftctl.cluster.members.membership import encode_removal
 from raftctl.cluster.store.requests import NodeRequest, RequestKind

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from support.partitions import cut
-from support.paused_cluster import PausableCluster, pause_body
-from support.reports import RUNNING, STARTING, STOPPED, report
-from support.three_nodes import ThreeNodes
+from support.in_memory.partitions import cut
+from support.in_memory.paused_cluster import PausableCluster, pause_body
+from support.in_memory.three_nodes import ThreeNodes
+from support.samples.reports import RUNNING, STARTING, STOPPED, report
 
 from raftctl.cluster.store.requests import NodeRequest, RequestKind
 from raftctl.failover.model import Notice, State

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from support.reports import RUNNING, STOPPED
-from support.three_nodes import ThreeNodes
+from support.in_memory.three_nodes import ThreeNodes
+from support.samples.reports import RUNNING, STOPPED
 
 from raftctl.cluster import hello
 from raftctl.failover.model import Notice

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_cluster import MS, TIMING
-from support.reports import CRASH, LIMIT, RUNNING, STOPPED
-from support.three_nodes import ThreeNodes
+from support.in_memory.nodes import MS, TIMING
+from support.in_memory.three_nodes import ThreeNodes
+from support.samples.reports import CRASH, LIMIT, RUNNING, STOPPED
 
 from raftctl.cluster.store.requests import NodeResponse, RequestKind
 from raftctl.failover.model import Eligibility, State

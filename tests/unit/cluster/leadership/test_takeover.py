@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.reports import RUNNING, STOP_FAILED, STOPPED, report
-from support.takeover_node import MS, Log, Node, at, log_with_open_record, next_record
+from support.in_memory.takeover_node import MS, Log, Node, at, log_with_open_record, next_record
+from support.samples.reports import RUNNING, STOP_FAILED, STOPPED, report
 
 from raftctl.cluster.leadership.takeover import NO_RECORD, LeaderView, Takeover
 from raftctl.failover.model import Emergency, Kind, Notice, Report, Resource, State

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from support.fencing import awaiting_fence
-from support.reports import RUNNING, STOPPED
-from support.three_nodes import ThreeNodes
+from support.in_memory.fencing import awaiting_fence
+from support.in_memory.three_nodes import ThreeNodes
+from support.samples.reports import RUNNING, STOPPED
 
 from raftctl.cluster.members.membership import encode_removal
 from raftctl.cluster.store.requests import RequestKind

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.reports import RUNNING
-from support.takeover_node import MS, Log, Node, at, log_with_open_record, next_record
+from support.in_memory.takeover_node import MS, Log, Node, at, log_with_open_record, next_record
+from support.samples.reports import RUNNING
 
 from raftctl.cluster.leadership.takeover import FENCE_MARGIN_NS, LeaderView
 from raftctl.config import schema

@@ -7,7 +7,7 @@ import itertools
 import random
 
 import pytest
-from support.bootstrapping import ADDRESSES, H1, H2, H3, fresh, hello_of, instance_of, node
+from support.in_memory.bootstrapping import ADDRESSES, H1, H2, H3, fresh, hello_of, instance_of, node
 
 from raftctl.cluster.bootstrap_status import BootstrapCode, Obstacle, WaitingFor
 from raftctl.cluster.hello import BOOTSTRAP, BOOTSTRAP_ACK, JOIN

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from support.admin_node import Node as AdminNode
-from support.fake_cluster import bootstrapped
+from support.fakes.admin_node import Node as AdminNode
+from support.in_memory.nodes import bootstrapped
 
 from raftctl.cluster.leadership.switchover import encode_transfer
 from raftctl.cluster.members.membership import encode_removal

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_cluster import World, bootstrapped
+from support.in_memory.nodes import World, bootstrapped
 
 from raftctl.cluster.members.membership import encode_removal
 from raftctl.cluster.store.requests import RequestKind

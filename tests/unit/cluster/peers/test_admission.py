@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_disk import FakeDisk
-from support.fake_network import hello, supervisor
+from support.fakes.disk import FakeDisk
+from support.fakes.peer_sockets import hello, supervisor
 
 from raftctl.cluster.hello import SUPERVISOR
 from raftctl.cluster.peers.admission import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from support.fake_cluster import World
+from support.in_memory.nodes import World
 
 from raftctl.cluster.hello import PEER, SUPERVISOR, Hello
 from raftctl.cluster.peers.admission import SUPERSEDED, OwnRefusals, PeerRefusal, PeerRefusalCode, SeenPeers

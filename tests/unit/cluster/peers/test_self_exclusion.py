@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.fake_cluster import World
+from support.in_memory.nodes import World
 
 from raftctl.cluster.hello import REFUSED
 from raftctl.cluster.members.membership import encode_removal

@@ -1,8 +1,8 @@
 """Several clusters on one host list: a leading cluster continues, and a starting one probes first."""
 
 import pytest
-from support.fake_cluster import World
-from support.fake_network import hello
+from support.fakes.peer_sockets import hello
+from support.in_memory.nodes import World
 
 from raftctl.cluster.hello import ClusterState
 from raftctl.cluster.peers.split_brain import PROBE_NS, OtherClusters

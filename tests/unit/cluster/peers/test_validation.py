@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from support.fake_network import hello, supervisor
-from support.raft_node import follower  # noqa: F401  (a fixture)
+from support.fakes.peer_sockets import hello, supervisor
+from support.in_memory.raft_node import follower  # noqa: F401  (a fixture)
 
 from raftctl.cluster.members.membership import JoinReply, decode_join, decode_join_reply
 from raftctl.cluster.peers.admission import read_cluster_id

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.snapshotting import FEW_BYTES, by_role, index_of, three, write
+from support.in_memory.snapshotting import FEW_BYTES, by_role, index_of, three, write
 
 from raftctl.cluster.store.requests import (
     ClientRequests,

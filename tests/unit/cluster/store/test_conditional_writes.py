@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_cluster import bootstrapped
-from support.partitions import cut
+from support.in_memory.nodes import bootstrapped
+from support.in_memory.partitions import cut
 
 from raftctl.cluster.store.requests import NodeRequest, RequestKind
 from raftctl.kv.command_format import encode_delete, encode_put

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_cluster import MS, World
+from support.in_memory.nodes import MS, World
 
 from raftctl.cluster.hello import STORE_DIGEST
 from raftctl.cluster.store.consistency import Digest, Drift, StoreComparison, encode_digest, read_digest

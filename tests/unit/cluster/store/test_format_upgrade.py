@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 
 import pytest
-from support.fake_disk import FakeDisk
-from support.upgrades import cluster, newer  # noqa: F401 (fixtures)
+from support.fakes.disk import FakeDisk
+from support.in_memory.upgrades import cluster, newer  # noqa: F401 (fixtures)
 
 from raftctl.cluster.store import format_upgrade
 from raftctl.cluster.store.requests import RequestKind

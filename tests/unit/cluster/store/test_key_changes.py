@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.snapshotting import by_role, three, write
+from support.in_memory.snapshotting import by_role, three, write
 
 from raftctl.cluster.store.key_changes import ChangeTracker, KeyRange
 from raftctl.cluster.store.requests import RequestKind

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_cluster import TIMING, World
+from support.in_memory.nodes import TIMING, World
 
 from raftctl.cluster.store.requests import RequestKind
 from raftctl.kv.command_format import encode_put

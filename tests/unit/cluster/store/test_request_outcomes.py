@@ -7,14 +7,14 @@ import socket
 import threading
 
 import pytest
-from support.admin_node import ROOT, Node
-from support.fake_cluster import World, bootstrapped
-from support.fake_network import DEADLINE_S, wait_until
-from support.partitions import cut
-from support.reports import RUNNING, STARTING, STOPPED, report
-from support.rpc_server import Node as Served
-from support.three_nodes import ThreeNodes
-from support.upgrades import cluster, newer  # noqa: F401
+from support.fakes.admin_node import ROOT, Node
+from support.fakes.peer_sockets import DEADLINE_S, wait_until
+from support.fakes.rpc_server import Node as Served
+from support.in_memory.nodes import World, bootstrapped
+from support.in_memory.partitions import cut
+from support.in_memory.three_nodes import ThreeNodes
+from support.in_memory.upgrades import cluster, newer  # noqa: F401
+from support.samples.reports import RUNNING, STARTING, STOPPED, report
 
 from raftctl.cluster.leadership.switchover import encode_transfer
 from raftctl.cluster.members.membership import encode_removal

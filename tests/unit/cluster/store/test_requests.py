@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 
 import pytest
-from support.fake_cluster import World
+from support.in_memory.nodes import World
 
 from raftctl.cluster.members.membership import Removals
 from raftctl.cluster.store.group_commit import HOLD_NS

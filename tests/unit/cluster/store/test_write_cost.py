@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from support.fake_cluster import MS, World
+from support.in_memory.nodes import MS, World
 
 from raftctl.cluster.node import Node
 from raftctl.cluster.peers import transport

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.controller import Host
+from support.in_memory.controller import Host
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support import unit_properties
+from support.samples import unit_properties
 
 from raftctl.failover.causes import Reason
 from raftctl.failover.units import status as units

@@ -6,7 +6,7 @@ import contextlib
 import json
 
 import pytest
-from support.fake_hooks import LOG, OK, FakeLoop, FakeProcess, node, running
+from support.fakes.hook_processes import LOG, OK, FakeLoop, FakeProcess, node, running
 
 from raftctl import ipc
 from raftctl.config import locate

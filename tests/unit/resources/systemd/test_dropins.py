@@ -8,9 +8,9 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from support.config_files import SINGLE, write_config
-from support.install_host import World
+from support.fakes.systemd_host import World
 from support.preflight import find_unit_warnings, run_rules
+from support.samples.config_files import SINGLE, write_config
 
 from raftctl.cli.install import check_config, dropin_files
 from raftctl.cli.main import main

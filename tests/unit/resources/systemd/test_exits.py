@@ -6,7 +6,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
-from support.fake_hooks import OK, FakeLoop
+from support.fakes.hook_processes import OK, FakeLoop
 
 from raftctl.failover.causes import Reason
 from raftctl.failover.model import Call, Completed, Fault, Kind, Op, Resource

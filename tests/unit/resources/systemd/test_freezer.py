@@ -9,7 +9,7 @@ import subprocess
 from types import SimpleNamespace
 
 import pytest
-from support.fake_systemctl import FakeSystemctl
+from support.fakes.systemctl import FakeSystemctl
 
 from raftctl.failover.model import Call, Completed, Kind, MustKill, Op, Resource
 from raftctl.failover.units.status import KillReason

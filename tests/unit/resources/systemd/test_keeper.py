@@ -10,9 +10,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from support.cluster import wait_for
-from support.fake_hooks import node
-from support.fake_systemctl import FakeSystemctl
+from support.fakes.hook_processes import node
+from support.fakes.systemctl import FakeSystemctl
+from support.live.cluster import wait_for
 
 from raftctl import ipc
 from raftctl.config import locate

@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from support.fake_hooks import node
-from support.fake_systemctl import FakeSystemctl
+from support.fakes.hook_processes import node
+from support.fakes.systemctl import FakeSystemctl
 
 from raftctl.config import locate
 from raftctl.failover.model import ClusterView, NodeReady, Recover, Role, Signal, State

@@ -1,4 +1,4 @@
-"""How `ss` is run. tests/system/test_vip_process.py tests its effect on real connections."""
+"""How `ss` is run. tests/system/vip/test_vip_process.py tests its effect on real connections."""
 
 from __future__ import annotations
 

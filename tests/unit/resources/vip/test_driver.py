@@ -11,9 +11,9 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from support.cluster import NEVER_S
-from support.fake_hooks import node
-from support.live_resources import PAUSE, RESUME, LiveResources
+from support.fakes.hook_processes import node
+from support.live.cluster import NEVER_S
+from support.live.resource_manager import PAUSE, RESUME, LiveResources
 
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress

@@ -1,9 +1,9 @@
-"""The interface watch on a fake clock. tests/system/test_interfaces.py uses real interfaces."""
+"""The interface watch on a fake clock. tests/system/vip/test_interfaces.py uses real interfaces."""
 
 from unittest import mock
 
 import pytest
-from support.fake_hooks import LOG, MS, SECOND, FakeLoop
+from support.fakes.hook_processes import LOG, MS, SECOND, FakeLoop
 
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.carrier import STABLE_NS

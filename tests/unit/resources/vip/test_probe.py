@@ -1,4 +1,4 @@
-"""The probe before a takeover, on a fake interface. tests/system/test_arp.py uses real ones."""
+"""The probe before a takeover, on a fake interface. tests/system/vip/test_arp.py uses real ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The VIP process on a fake kernel. tests/system/test_vip_process.py uses the real one."""
+"""The VIP process on a fake kernel. tests/system/vip/test_vip_process.py uses the real one."""
 
 import socket
 from unittest import mock

@@ -1,0 +1,1 @@
+"""The steps of the lab programs that have many, in a package for each program."""

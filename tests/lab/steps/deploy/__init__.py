@@ -1,0 +1,1 @@
+"""The site and the steps of `deploy`."""

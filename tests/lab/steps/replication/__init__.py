@@ -1,0 +1,1 @@
+"""The site, the databases and the steps of `replication`."""

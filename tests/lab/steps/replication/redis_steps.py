@@ -1,0 +1,207 @@
+"""The steps of `replication` that are only for Redis."""
+
+import json
+import os
+import shlex
+
+from harness import mixed_versions
+from harness.hosts import HOSTS, expect
+from support.man_pages import steps
+
+from steps.replication.common_steps import no_interruption, recover, roles
+from steps.replication.site import PASSWORD, Clients, installs
+
+H1, H2, WITNESS = HOSTS
+CLI = f"REDISCLI_AUTH={PASSWORD} redis-cli -e"
+PID = "systemctl show -P MainPID redis-server"
+SETUP = "/root/redis/setup"
+_BUSY = "local t = redis.call('time')[1] while redis.call('time')[1] - t < 3 do end"
+_SPY = '#!/bin/sh\necho "$*" >> /run/arguments\nexec /usr/bin/{} "$@"\n'
+
+
+def agent(site, host, words, promotion=""):
+    line = f"RAFTCTL_PROMOTION={promotion} /etc/raftctl/redis-agent {words}"
+    return site.run(host, line).rpartition("\n")[2]
+
+
+def busy(site):
+    """A switchover waits for a slow command, instead of killing Redis."""
+    primary, replica = roles(site)
+    pid = site.run(primary, PID)
+    # Only now, or the check before the switchover would do the waiting.
+    slow = f'[ "$1" != demote ] || {{ {CLI} eval "{_BUSY}" 0 > /dev/null 2>&1 & sleep 0.3; }}'
+    path = "/etc/raftctl/redis-agent"
+    site.run(primary, f"sed -i.real {shlex.quote('1a ' + slow)} {path}")
+    site.run(WITNESS, f"raftctl transfer {replica}")
+    site.run(primary, f"mv {path}.real {path} && sync -f /etc")
+    expect(site.run(primary, PID) == pid, "Redis was killed")
+    recover(site)
+
+
+def torn_log(site):
+    """Redis starts with a log that ends in zeros, as after a power loss."""
+    _, replica = roles(site)
+    tear = 'for log in /var/lib/redis/appendonlydir/*.incr.aof; do truncate -s +5000 "$log"; done'
+    site.run(replica, f"systemctl stop redis-server && {tear} && systemctl start redis-server")
+    recover(site)
+
+
+def password(site):
+    """The password can be changed while the site runs, and the replica can then reconnect."""
+    for secret in 'a "new" $password\\', PASSWORD:
+        primary, replica = roles(site)
+        site.on(site.servers, f"printf '%s\\n' {shlex.quote(secret)} | {SETUP} password")
+        cli = f"REDISCLI_AUTH={shlex.quote(secret)} redis-cli -e"
+        site.run(replica, "systemctl restart redis-server")
+        linked = f"{cli} -h {replica} role | grep -x connected"
+        site.wait("the replica", lambda line=linked, host=primary: site.succeeds(host, line))
+    recover(site)
+    expect(site.primary == primary, "the change has caused a failover")
+
+
+@installs
+def refusals(site):
+    """`setup` changes nothing without the password, or if it would expose or lose the data."""
+    site.prepare()
+    site.run(H1, "raftctl recipe redis /root/redis")
+    state = f"{PID}; cat /etc/redis/redis.conf; ls /etc/raftctl /etc/systemd/system/redis*/replica.conf"
+
+    def expect_refusal(cause, reason, repair):
+        site.run(H1, cause)
+        before = site.run(H1, state, None)
+        output = site.run(H1, f"{SETUP} 2>&1", 1)
+        expect(reason in output, f"setup does not say why: {output}")
+        expect(site.run(H1, state, None) == before, "setup has changed the host")
+        site.run(H1, repair)
+
+    expect_refusal("true", "put the password", f"echo {PASSWORD} > /etc/raftctl/redis.password")
+    other = "REDISCLI_AUTH=other redis-cli config set requirepass"
+    expect_refusal(f"{other} other", "cannot log in", f"{other} ''")
+    expect_refusal("redis-cli acl setuser app on nopass", "a password", "redis-cli acl deluser app")
+    own = "/etc/systemd/system/redis-server.service.d/own.conf"
+    expect_refusal(
+        f"mkdir -p $(dirname {own}) && systemctl cat redis-server | grep ^ExecStart= | "
+        f"sed 's/.*/[Service]\\nExecStart=\\n& --hz 5/' > {own} && systemctl daemon-reload",
+        "its own ExecStart",
+        f"rm {own} && systemctl daemon-reload",
+    )
+    filler = "fallocate -l $(($(stat -f -c '%f * %S' /var) - 28000000)) /var/filler"
+    expect_refusal(f"{site.database.fill(20)} && {filler}", "has room", "rm /var/filler")
+    site.run(H1, SETUP)
+    expect(site.values(H1) == {0} and site.is_primary(H1), "the data is gone, or read-only")
+
+
+@installs
+def secrets(site):
+    """Data that is only in memory is kept. No settings leave Redis open, and nobody can see the password."""
+    site.prepare(with_data=())
+    acl = "touch /etc/redis/users.acl && echo 'aclfile /etc/redis/users.acl' >> /etc/redis/redis.conf"
+    site.run(H2, f"{acl} && systemctl restart redis-server")
+    site.on(site.servers, "redis-cli config set save '' protected-mode no && redis-cli config rewrite")
+    for host in site.servers:
+        site.lab.write(host, {name: (_SPY.format(name), 0o755) for name in ("redis-cli", "awk")})
+    site.on(site.servers, "install -m 666 /dev/null /run/arguments && redis-cli sadd writes 0")
+    site.on(site.servers, "mv /etc/raftctl/redis-cli /etc/raftctl/awk /usr/local/bin")
+    site.follow_recipe()
+    site.run(H1, "runuser -u redis -- ln -s /root/planted /var/lib/redis/appendonlydir/replicated")
+    site.run(H1, "RAFTCTL_PROMOTION=first /etc/raftctl/redis-agent promote", None)
+    site.run(H1, "! test -e /root/planted && rm /var/lib/redis/appendonlydir/replicated")
+    agent(site, H1, "promote", "first")
+    agent(site, H2, "save")
+    agent(site, H2, f"follow {H1}", "first")
+    for host in site.servers:
+        site.run(host, "systemctl restart redis-server")
+        expect(site.values(host) == {0}, "the data is gone")
+        site.run(host, "redis-cli ping | grep NOAUTH")
+        site.run(
+            host, f"grep -q setuser /run/arguments && ! grep -E '{PASSWORD}|[0-9a-f]{{64}}' /run/arguments"
+        )
+        readable = site.run(
+            host, f"runuser -u nobody -- grep -rls {PASSWORD} /etc /var/log /var/backups", None
+        )
+        expect(not readable, f"anyone can read the password in {readable}")
+
+
+@installs
+def chain(site):
+    """A replica does not copy a new primary through the former one. Without keys, a copy is not `empty`."""
+    site.prepare(HOSTS)
+    site.follow_recipe()
+    agent(site, H1, "promote", "first")
+    agent(site, WITNESS, f"follow {H1}", "first")
+    agent(site, H1, "demote")
+    expect("empty" in agent(site, H2, "position"), "a new Redis has data")
+    agent(site, H2, "promote", "second")
+    agent(site, H1, f"follow {H2}", "second")
+    refusals = f"{CLI} acl log | grep -x auth"
+    site.wait(
+        "the replica's next attempt", lambda: site.values(WITNESS) == set() or site.succeeds(H1, refusals)
+    )
+    expect(site.values(WITNESS) == {0}, "the replica has discarded its data")
+    for host in H1, H2:
+        site.run(host, "systemctl restart redis-server")
+        expect(
+            "unknown" in agent(site, host, "position"), "a Redis without keys passes for one without files"
+        )
+
+
+@installs
+def resynchronized(site):
+    """A replica that has copied the primary again by itself has no position until that is on its disk."""
+    site.prepare()
+    site.follow_recipe()
+    agent(site, H1, "promote", "first")
+    agent(site, H2, f"follow {H1}", "first")
+    site.run(H2, f"{CLI} config set rdb-key-save-delay 600000000 && {CLI} bgrewriteaof")
+    expect("unknown" not in agent(site, H2, "position"), "an ordinary rewrite hides the position")
+    site.run(H2, f"{CLI} replicaof no one && {CLI} replicaof {H1} 6379")
+    site.wait("the copy", lambda: site.succeeds(H2, f"{CLI} role | grep -x connected"))
+    expect("unknown" in agent(site, H2, "position"), "the position names data that is not on the disk")
+    site.run(H2, f"{CLI} config set rdb-key-save-delay 0 && kill -KILL $(pgrep -P $({PID}))")
+    site.wait("the position", lambda: "unknown" not in agent(site, H2, "position"))
+
+
+def install_hooks(site):
+    """Follow the Redis recipe of 1.6.19, which the hosts must have, and return the text of config.json."""
+    config = site.follow_old_recipe("redis", before=f"echo {PASSWORD} > /etc/raftctl/redis.password")
+    site.run(H1, "raftctl put redis.primary - < /var/lib/redis/raftctl.id")
+    return config
+
+
+@installs
+def from_hooks(site):
+    """A site of 1.6.19 with that release's recipe keeps running after the upgrade, and then moves over."""
+    site.prepare()
+    mixed_versions.pack_versions(site.lab.directory, "1.6.19")
+
+    def use(name):
+        for host in HOSTS:
+            site.lab("push", os.path.join(site.lab.directory, name), f"{host}:/opt/new")
+            site.run(host, "install -m 755 /opt/new /usr/local/bin/raftctl")
+
+    use(mixed_versions.OLD)
+    config = install_hooks(site)
+    site.clients = Clients(site)
+    site.settle()
+    use(mixed_versions.NEW)
+    for host in WITNESS, H2, H1:
+        site.run(host, "raftctl svcrestart && raftctl apply")
+        site.settle()
+    site.run(H1, f"raftctl transfer {H1}")
+    recover(site)
+    with no_interruption(site):
+        site.run(H2, "raftctl recipe redis /root/refused && ! /root/refused/setup")
+    config = {
+        key: value for key, value in json.loads(config).items() if key not in ("events", "check", "monitor")
+    }
+    site.configure(**config)
+    hosts = {"the standby": [H2], "the leader": [H1], "both servers": [H1, H2], "each host": HOSTS}
+    for command, role in steps("raftctl-stability.7", "raftctl recipe redis"):
+        for host in hosts[role]:
+            site.run(host, command.replace("raftctl promote h1", "raftctl promote h1 --yes"))
+    recover(site, may_copy=True)
+    site.run(H1, f"raftctl transfer {site.replicas[0]}")
+    recover(site)
+
+
+STEPS = (busy, torn_log, password, refusals, secrets, chain, resynchronized, from_hooks)

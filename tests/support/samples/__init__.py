@@ -1,0 +1,1 @@
+"""Sample configurations, reports and replies."""
