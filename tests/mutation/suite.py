@@ -18,7 +18,8 @@ from simulation.profiles import SHORT
 from support.paths import TOP
 
 from mutation.anchors import replacements
-from mutation.mutants import MUTANTS, Mutant
+from mutation.mutant import Mutant
+from mutation.mutants import MUTANTS
 
 EXIT_INTERNAL_ERROR = 70
 EXIT_DISK_ERROR = 74
@@ -163,7 +164,7 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     unknown = sorted(set(options.names) - {mutant.name for mutant in MUTANTS})
     if unknown:
-        parser.error(f"unknown mutant {' '.join(unknown)}; see tests/mutation/mutants.py")
+        parser.error(f"unknown mutant {' '.join(unknown)}; see tests/mutation/mutants/")
     chosen = [mutant for mutant in MUTANTS if not options.names or mutant.name in options.names]
     stale = [mutant for mutant in chosen if anchor_count(mutant) != 1]
     for mutant in stale:

@@ -6,7 +6,8 @@ import ast
 
 import pytest
 from mutation.anchors import replacements
-from mutation.mutants import MUTANTS, Mutant
+from mutation.mutant import Mutant
+from mutation.mutants import MUTANTS
 from mutation.suite import Workspace, main
 
 NO_VOTE = Mutant("no_quorum", "raft/quorum.py", "// 2 + 1", "// 2 + 100", ("scenario first_election",))

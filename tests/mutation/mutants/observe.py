@@ -1,0 +1,92 @@
+"""The mutants of raftctl/observe/."""
+
+from mutation.mutant import Mutant
+
+MUTANTS = (
+    # --- alerts
+    Mutant(
+        "alert_clears_a_difference_while_a_host_is_away",
+        "observe/alerts.py",
+        "EVERY_MEMBER if code in _COMPARISONS else member",
+        "member",
+        ("unit observe/observations",),
+    ),
+    # --- member reports and bulk reads
+    Mutant(
+        "malformed_field_drops_whole_report",
+        "observe/report.py",
+        "_DEPTH_LIMIT), lenient=True)",
+        "_DEPTH_LIMIT))",
+        ("unit server/status",),
+    ),
+    Mutant(
+        "agent_progress_is_public",
+        "observe/databases.py",
+        "(report.progress or None) if with_output else None",
+        "report.progress or None",
+        ("unit observe/databases",),
+    ),
+    Mutant(
+        "agent_error_output_is_public",
+        "observe/databases.py",
+        "None if with_output else 2",
+        "None",
+        ("unit observe/databases",),
+    ),
+    # --- P8: the HTTP pages
+    Mutant(
+        "label_not_escaped", "observe/metrics.py", "{_escape(text)}", "{text}", ("unit server/http_pages",)
+    ),
+    # --- P9: the history
+    Mutant(
+        "restart_repeats_elections",
+        "observe/history.py",
+        "entry.term <= self._inherited_term",
+        "False",
+        ("unit observe/history",),
+    ),
+    Mutant(
+        "program_events_evict_recent_entries",
+        "observe/history.py",
+        "        if entry.event not in _NOT_IN_MEMORY:",
+        "        if True:",
+        ("unit observe/history",),
+    ),
+    Mutant(
+        "dropped_history_entries_not_counted",
+        "observe/history.py",
+        "            entry = entry._replace(dropped=self._dropped)\n",
+        "",
+        ("unit observe/history",),
+    ),
+    Mutant(
+        "history_write_error_kills_thread",
+        "observe/history.py",
+        "        except OSError as error:\n            if not self._failed:",
+        "        except ZeroDivisionError as error:\n            if not self._failed:",
+        ("unit observe/history",),
+    ),
+    # --- rolling restarts
+    Mutant(
+        "restart_ignores_down_voters",
+        "observe/restart_recovery.py",
+        "    return len(connected) >= min(voters_needed, len(others))",
+        "    return True",
+        ("unit cli/install/rolling_restart",),
+    ),
+    Mutant(
+        "restart_lock_is_released_before_catching_up",
+        "observe/restart_recovery.py",
+        "state.last_applied < self._target",
+        "False",
+        ("unit cli/install/rolling_restart",),
+    ),
+    # --- doctor: missing reports and leaked secrets
+    Mutant(
+        "missing_doctor_report_counts_as_ok",
+        "observe/doctor.py",
+        "if row.connected and row.name not in reports",
+        "if False",
+        ("unit observe/doctor_rules",),
+    ),
+)
