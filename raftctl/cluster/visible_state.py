@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftctl.cluster.bootstrap_status import Waiting
+from raftctl.cluster.bootstrap_status import JoinProgress, Waiting
 from raftctl.cluster.hello import ClusterState
 from raftctl.cluster.leader_changes import Election, LeaderChange
-from raftctl.cluster.members.merge import JoinProgress
 from raftctl.cluster.peers.admission import PeerRefusal
 from raftctl.cluster.peers.split_brain import OtherCluster
 from raftctl.cluster.store.consistency import Drift

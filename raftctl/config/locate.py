@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 
+from raftctl.config.defaults import COMMAND_HOST, SERVICE_NAME
 from raftctl.config.json_file import read_object
 from raftctl.config.spelling import fold
 from raftctl.util.errors import UsageError
@@ -35,9 +36,6 @@ OTHER_UNITS = (
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
 )
-# Defaults for the host that the command port binds, and for the name of the systemd service.
-COMMAND_HOST = "127.0.0.1"
-SERVICE_NAME = "raftctl"
 
 
 def config_name(path: str | None, environ: Mapping[str, str]) -> str:

@@ -18,8 +18,8 @@ from typing import Any, Callable, NamedTuple
 
 from raftctl.config import vips as virtual_addresses
 from raftctl.config.command_line import CommandLine
+from raftctl.config.defaults import COMMAND_HOST, SERVICE_NAME
 from raftctl.config.formats import DURATION, ENDPOINT, FLAG, LIST, NUMBER, SIZE, TEXT, VIPS, ValueFormat
-from raftctl.config.locate import COMMAND_HOST, SERVICE_NAME
 from raftctl.config.spelling import fold, why_unknown
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.model import Script

@@ -9,7 +9,7 @@ import enum
 from typing import NamedTuple, Optional, Union
 
 from raftctl.failover.causes import Cause
-from raftctl.failover.units.status import STOP_LIMIT_NS, KillReason
+from raftctl.failover.units.stop import STOP_LIMIT_NS, KillReason
 from raftctl.util.process_id import Group
 from raftctl.util.quantities import SECOND
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import logging
 import select
 import socket
 import threading
 import time
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Callable, NamedTuple, Protocol
 
 from raftctl.cluster.hello import PING, Hello
 from raftctl.cluster.networks import Network
@@ -35,14 +36,14 @@ from raftctl.net.dialing import (
     wait,
 )
 from raftctl.net.endpoints import SocketAddress, candidates, socket_addresses
-from raftctl.net.handshake import HANDSHAKE_S, Established, Handshake, advance, complete
-from raftctl.net.send_queue import Outlet
+from raftctl.net.handshake import HANDSHAKE_S, AdmissionCheck, Established, Handshake, advance, complete
+from raftctl.net.log_limit import LogLimiter
+from raftctl.net.send_queue import Outlet, SendQueue
 from raftctl.net.tcp_info import read_tcp_info
 from raftctl.util import clock
+from raftctl.util.addresses import Address
 from raftctl.util.errors import ProtocolError, RaftctlError, not_none
-
-if TYPE_CHECKING:
-    from raftctl.net.dialer import PeerSender
+from raftctl.util.secret import Secret
 
 _FIRST_BACKOFF_S = 0.05
 # A connection that closes sooner than this does not reset the backoff.
@@ -63,10 +64,46 @@ class Link(NamedTuple):
     own: Hello
 
 
+class DialSettings(Protocol):
+    """What all connections of a node share; see `Dialer`."""
+
+    own_hello: Callable[[str, int], Hello]
+    secrets: tuple[Secret, ...]
+    check_peer: AdmissionCheck
+    silence_ns: int
+    max_backoff_s: Callable[[], float]
+    cached_addresses: Callable[[Address], Sequence[SocketAddress]]
+    name: Callable[[str], str]
+    log_limiter: LogLimiter
+    generations: itertools.count[int]
+
+    def ping_after_s(self, theirs: Hello) -> float: ...
+
+
+class ConnectionOwner(Protocol):
+    """What a connection needs of the stream that it carries; see `PeerSender`."""
+
+    address: Address
+    queue: SendQueue
+    connections: tuple[PeerConnection, ...]
+    stream: Link | None
+
+    @property
+    def dialer(self) -> DialSettings: ...
+
+    def announce(self) -> None: ...
+
+    def joinable(self, connection: PeerConnection) -> int: ...
+
+    def up(self, connection: PeerConnection, link: Link, outlet: Outlet) -> bool: ...
+
+    def down(self, error: Exception, theirs: Hello | None = None, *, is_dial: bool) -> None: ...
+
+
 class PeerConnection:
     """Keeps a connection to a peer on one network. On the second, `route` is the own and the peer's IP."""
 
-    def __init__(self, peer: PeerSender, route: tuple[str, str] | None = None) -> None:
+    def __init__(self, peer: ConnectionOwner, route: tuple[str, str] | None = None) -> None:
         self._peer = peer
         self._dialer = peer.dialer
         self._address = address = peer.address

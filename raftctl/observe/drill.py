@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from raftctl.failover.model import State
 from raftctl.ipc import MonitorVerdict
@@ -12,9 +11,6 @@ from raftctl.observe.problems import ProblemCode, ProblemReport
 from raftctl.observe.report import PROOF_S, MemberReport, MemberRow, StatusReply, find_member
 from raftctl.observe.restart_recovery import can_take_over
 from raftctl.util.errors import RaftctlError
-
-if TYPE_CHECKING:
-    from raftctl.actions import ServerFence
 
 NOT_RUNNING = "the resources are not running on any host"
 
@@ -124,20 +120,6 @@ def is_busy(status: StatusReply) -> bool:
         or (row.report and row.resources.state is State.RUNNING and not _has_passed(row.report))
         for row in status.members
     )
-
-
-def describe_fences(status: StatusReply, fences: Sequence[ServerFence]) -> Iterator[str]:
-    """Yield a line for each server, if any has a fence script. No test has failed."""
-    found = {fence.address: fence for fence in fences}
-    has_fence = any(fence.has_fence for fence in fences)
-    for row in (row for row in status.members if row.is_server and has_fence):
-        fence = found.get(row.address)
-        if fence is None:
-            yield f"{row.name}: its fence was not tested, because it may run an older release of raftctl"
-        elif fence.has_test:
-            yield f"{row.name}: its fence test passed"
-        elif fence.has_fence:
-            yield f'{row.name}: its fence was not tested, because "fence" has no "test"'
 
 
 def _has_passed(report: MemberReport) -> bool:

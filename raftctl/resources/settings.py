@@ -7,7 +7,7 @@ from raftctl.failover.database.scheduler import POSITION_TIMEOUT_NS
 from raftctl.failover.follower_hook import identify
 from raftctl.failover.model import COMMANDS, DATABASE, FollowerHook, Kind, Resource, Script, Settings
 from raftctl.failover.notify.event_names import FOLLOWER_HOOK, LEADER_HOOK, START_HOOK, STOP_HOOK
-from raftctl.failover.units.status import DEFAULT_STOP_NS
+from raftctl.failover.units.stop import DEFAULT_STOP_NS
 from raftctl.failover.watchdog_timing import timeout_s
 from raftctl.resources.process import GRACE_NS
 from raftctl.util.limits import LONGEST_TAKEOVER_DELAY

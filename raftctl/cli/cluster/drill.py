@@ -153,7 +153,7 @@ class _Drill:
             ) from None
         status = self._status()
         _refuse_beside(rules.find_problems(status, standbys, standbys))
-        for line in rules.describe_fences(status, reply.servers):
+        for line in _describe_fences(status, reply.servers):
             _say(line)
 
     def _transfer(self, row: MemberRow) -> None:
@@ -263,3 +263,17 @@ class _Drill:
         """Return the outages that leaders have measured (`cluster/leader_changes.py`)."""
         reply = self._daemon.call(actions.HISTORY, HistoryRequest(MAX_HISTORY_ENTRIES), REPLY_S)
         return [entry for entry in reply.entries if entry.event is HistoryEvent.OUTAGE_ENDED]
+
+
+def _describe_fences(status: StatusReply, fences: Sequence[actions.ServerFence]) -> Iterator[str]:
+    """Yield a line for each server, if any has a fence script. No test has failed."""
+    found = {fence.address: fence for fence in fences}
+    has_fence = any(fence.has_fence for fence in fences)
+    for row in (row for row in status.members if row.is_server and has_fence):
+        fence = found.get(row.address)
+        if fence is None:
+            yield f"{row.name}: its fence was not tested, because it may run an older release of raftctl"
+        elif fence.has_test:
+            yield f"{row.name}: its fence test passed"
+        elif fence.has_fence:
+            yield f'{row.name}: its fence was not tested, because "fence" has no "test"'

@@ -7,17 +7,15 @@ their supervisors run `position`, and name the question once they have the resul
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Optional
+from typing import NamedTuple, Optional
 
 from raftctl.cluster.hello import POSITION
+from raftctl.cluster.peers.transport import Transport
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.failover.database.rules import DatabaseReport, UnfitReason
 from raftctl.raft.messages import Instance, sanitize_text
 from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.quantities import SECOND
-
-if TYPE_CHECKING:
-    from raftctl.cluster.peers.transport import Transport
 
 # A node advances at least once a second, so this outlasts one lost frame.
 _HEARD_NS = 2_500_000_000

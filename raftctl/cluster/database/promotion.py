@@ -12,7 +12,7 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, NamedTuple, Optional
+from typing import NamedTuple, Optional
 
 from raftctl.cluster.database.fitness import Fitness, PromotionContext
 from raftctl.cluster.database.lag import LagMeter
@@ -21,6 +21,7 @@ from raftctl.cluster.database.position_exchange import PositionExchange, Positio
 from raftctl.cluster.database.primary_store import PrimaryStore
 from raftctl.cluster.database.sampling import PrimarySampler
 from raftctl.cluster.peers.reach import Reach
+from raftctl.cluster.peers.transport import Transport
 from raftctl.failover.database import rules
 from raftctl.failover.database.rules import (
     DatabaseRole,
@@ -37,9 +38,6 @@ from raftctl.raft.messages import Instance
 from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.quantities import MILLISECOND, SECOND
 from raftctl.util.refusals import Refusal, RefusalReason
-
-if TYPE_CHECKING:
-    from raftctl.cluster.peers.transport import Transport
 
 # How long a switchover waits for its successor before it stops anything.
 CATCH_UP_NS = 5 * SECOND

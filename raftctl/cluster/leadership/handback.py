@@ -6,16 +6,12 @@ with FROZEN frames. A leader that ignores them, as 1.6.19 does, only makes it ki
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from raftctl.cluster.hello import FROZEN
+from raftctl.cluster.peers.transport import Transport
 from raftctl.failover.model import Notice
 from raftctl.failover.notices import encode_notice
 from raftctl.raft.inputs import FOLLOWER, View
 from raftctl.util.instants import Instant
-
-if TYPE_CHECKING:
-    from raftctl.cluster.peers.transport import Transport
 
 # The leader may have to wait for this host to catch up, so the request is repeated often.
 _INTERVAL_NS = 100_000_000

@@ -18,9 +18,10 @@ to the leader itself: it stops the resources and starts them again under a new t
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raftctl.cluster.database.promotion import CatchUp, Promotions
+from raftctl.cluster.leadership.takeover import Takeover
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.cluster.store.requests import NodeRequest, NodeRequestHandler, NodeResponse, RequestKind, refuse
 from raftctl.failover.causes import Cause, Reason
@@ -31,9 +32,6 @@ from raftctl.raft.messages import Instance, sanitize_text
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.instants import Instant
 from raftctl.util.refusals import Refusal, RefusalReason
-
-if TYPE_CHECKING:
-    from raftctl.cluster.leadership.takeover import Takeover
 
 # Added to the stop timeout, to allow for killing processes and committing the record.
 SLACK_NS = 10_000_000_000

@@ -29,7 +29,7 @@ from raftctl.cluster.hello import (
     JOIN_REPLY,
     RAFT,
     WELCOME,
-    Hello,
+    Outbound,
     is_address,
 )
 from raftctl.cluster.leadership.switchover import Switchovers
@@ -172,13 +172,6 @@ REPLACED_AFTER_ELECTIONS = 10
 MAX_JOINERS = 16
 # After this long without a JOIN, a node is forgotten and no longer dialed.
 _JOINER_TTL_NS = 20 * JOIN_INTERVAL_NS
-
-
-class Outbound(NamedTuple):
-    """An established outgoing connection: its generation and the peer's hello."""
-
-    generation: int
-    hello: Hello
 
 
 class _Joiner(NamedTuple):

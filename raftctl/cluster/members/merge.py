@@ -12,9 +12,7 @@ join each other could both be admitted, and each would abandon the cluster that 
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
-from raftctl.cluster.bootstrap_status import Waiting, WaitingFor
+from raftctl.cluster.bootstrap_status import JoinProgress, Waiting, WaitingFor
 from raftctl.cluster.hello import JOIN, JOIN_REPLY, WELCOME, Hello
 from raftctl.cluster.members.bootstrap import Bootstrap, Send
 from raftctl.cluster.members.membership import decode_join, decode_join_reply
@@ -25,19 +23,6 @@ from raftctl.raft.messages import ORIGIN, Instance
 from raftctl.util.addresses import abbreviate
 from raftctl.util.errors import InvariantError
 from raftctl.util.refusals import Refusal, RefusalReason
-
-
-class JoinProgress(NamedTuple):
-    """The state of a request to join the cluster of `target` as a new `instance`.
-
-    `refusal` is set if the request has failed.
-    """
-
-    instance: Instance
-    target: str
-    is_admitted: bool
-    refusal: Refusal | None
-    waiting: Waiting | None
 
 
 def advertised(own: Hello, joining: JoinProgress | None) -> Hello:

@@ -14,10 +14,11 @@ After a recovery or a start they can differ by seconds, because each has its own
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Callable, NamedTuple, Optional
+from typing import Callable, NamedTuple, Optional
 
 from raftctl.cluster.hello import REACH
 from raftctl.cluster.networks import Network
+from raftctl.cluster.peers.transport import Transport
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.failover.carrier import STABLE_NS
 from raftctl.failover.causes import Cause, Reason
@@ -26,9 +27,6 @@ from raftctl.raft.inputs import LEADER, Decision
 from raftctl.raft.messages import Instance
 from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.quantities import SECOND
-
-if TYPE_CHECKING:
-    from raftctl.cluster.peers.transport import Transport
 
 # How long other hosts are preferred to one that was cut off, so that a flapping link causes one move.
 DISTRUST_NS = 60 * SECOND

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from raftctl.cluster.hello import CLUSTER_ID, Hello
-from raftctl.cluster.members.membership import Outbound
+from raftctl.cluster.hello import CLUSTER_ID, Hello, Outbound
 from raftctl.cluster.peers.admission import OwnRefusals, PeerClusters, PeerRefusalCode, SeenPeers
 from raftctl.cluster.peers.dial_targets import DialTargets
 from raftctl.cluster.peers.relocation import FormerAddress

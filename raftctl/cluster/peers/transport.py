@@ -7,8 +7,7 @@ client gets an "unknown outcome" error at its timeout or when the leader changes
 
 from __future__ import annotations
 
-from raftctl.cluster.hello import FORWARD, FORWARD_REPLY, NOTICE, RAFT
-from raftctl.cluster.members.membership import Outbound
+from raftctl.cluster.hello import FORWARD, FORWARD_REPLY, NOTICE, RAFT, Outbound
 from raftctl.cluster.peers.admission import OwnRefusals
 from raftctl.cluster.ports import Ports
 from raftctl.cluster.store.requests import NodeResponse, encode_reply

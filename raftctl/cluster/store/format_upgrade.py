@@ -7,7 +7,7 @@ disconnected member counts as not having reported. An older release that starts 
 
 from __future__ import annotations
 
-from raftctl.cluster.members.membership import Outbound
+from raftctl.cluster.hello import Outbound
 from raftctl.cluster.store.requests import (
     ClientRequests,
     NodeRequest,

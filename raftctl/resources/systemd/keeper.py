@@ -19,7 +19,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.database.scheduler import Verb, VerbRun
 from raftctl.failover.model import DATABASE, Report, Script
 from raftctl.failover.notify.events import Facts
-from raftctl.failover.units.status import KillReason
+from raftctl.failover.units.stop import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.database.driver import prepare_verb
 from raftctl.resources.environment import inherited_environment

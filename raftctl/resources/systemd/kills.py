@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Sequence
 
-from raftctl.failover.units.status import KillReason
+from raftctl.failover.units.stop import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.storage.incidents import Incidents
 from raftctl.util.logs import Worker

@@ -16,7 +16,7 @@ from raftctl.cluster.records import sanitize
 from raftctl.config.loader import load
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
-from raftctl.failover.units import status as units
+from raftctl.failover.units import status as unit_status
 from raftctl.failover.units.status import Activity, UnitStatus
 from raftctl.preflight import unit_view
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -38,7 +38,7 @@ def last_command(text):
     ],
 )
 def test_hint_for_a_failed_start_reaches_the_unit(status):
-    assert last_command(units.start_failure(MOUNT, status, "").detail) == ["systemctl", "status", MOUNT]
+    assert last_command(unit_status.start_failure(MOUNT, status, "").detail) == ["systemctl", "status", MOUNT]
 
 
 @pytest.mark.parametrize(("state", "verb"), [("masked", "unmask"), ("error", "status")])

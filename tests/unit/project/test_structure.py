@@ -45,6 +45,7 @@ LAYERS = (
     "cli",
     "__main__",
 )
+CLUSTER_LAYERS = ("store", "peers", "database", "leadership", "members")
 
 PURE_LAYERS = ("raft", "kv", "failover", "cluster")
 PURE_STANDARD_MODULES = {
@@ -116,10 +117,10 @@ def runtime_nodes(node):
 
 
 @functools.cache
-def imports(module):
+def imports(module, walk=runtime_nodes):
     """Return the modules that `module` imports at run time, inside functions too."""
     found = set()
-    for node in runtime_nodes(parse(module)):
+    for node in walk(parse(module)):
         if isinstance(node, ast.Import):
             found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -131,8 +132,13 @@ def imports(module):
     return sorted(found)
 
 
-def own_imports(module):
-    return [name for name in imports(module) if name.startswith("raftctl.")]
+def own_imports(module, walk=runtime_nodes):
+    return [name for name in imports(module, walk) if name.startswith("raftctl.")]
+
+
+def dependencies(module):
+    """Return our modules that `module` imports, also only for their types."""
+    return own_imports(module, ast.walk)
 
 
 def layer(module):
@@ -158,14 +164,34 @@ def test_imports_go_down_only():
         (module, name)
         for module in MODULES
         if module != "raftctl"
-        for name in own_imports(module)
+        for name in dependencies(module)
         if LAYERS.index(layer(name)) > LAYERS.index(layer(module))
     ]
     assert upward == []
 
 
 def test_there_are_no_import_cycles():
-    graphlib.TopologicalSorter({module: own_imports(module) for module in MODULES}).prepare()
+    """The parts of the Raft core may name each other's types, because they share one state."""
+    graphlib.TopologicalSorter(
+        {
+            module: own_imports(module) if module.startswith("raftctl.raft.") else dependencies(module)
+            for module in MODULES
+        }
+    ).prepare()
+
+
+def test_the_subpackages_of_cluster_import_only_those_before_them():
+    ranks = {
+        module: CLUSTER_LAYERS.index(module.split(".")[2])
+        for module, path in MODULES.items()
+        if path.parents[1] == TOP / "raftctl" / "cluster"
+    }
+    assert [
+        (module, name)
+        for module in ranks
+        for name in dependencies(module)
+        if ranks.get(name, 0) > ranks[module]
+    ] == []
 
 
 @pytest.mark.skipif(sys.version_info < (3, 10), reason="needs sys.stdlib_module_names")

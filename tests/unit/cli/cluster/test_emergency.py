@@ -23,7 +23,7 @@ from raftctl.config import locate
 from raftctl.config.loader import default_node
 from raftctl.failover import model
 from raftctl.failover.model import Resource, Script, State
-from raftctl.failover.units import status
+from raftctl.failover.units import stop as unit_stop
 from raftctl.net.probe import ProbeResult
 from raftctl.observe.report import CauseSummary, ResourceSummary, StateReply, StatusReply
 from raftctl.resources import emergency as emergency_file
@@ -279,7 +279,7 @@ def test_only_the_last_mount_of_a_held_disk_fails_the_stop(host, tmp_path, monke
     fake = FakeSystemctl(tmp_path / "bin")
     monkeypatch.setenv("PATH", f"{fake.directory}:{os.environ['PATH']}")
     monkeypatch.setattr(emergency, "_operate", OPERATE)
-    monkeypatch.setattr(status, "LEFTOVER_WAIT_NS", 0)
+    monkeypatch.setattr(unit_stop, "LEFTOVER_WAIT_NS", 0)
     entry = mount_disk(tmp_path, monkeypatch)
     host.node = host.node._replace(services=("a.mount", "b.mount"))
     for unit in host.node.services:

@@ -9,7 +9,8 @@ from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Kind, Notice, Op, Resource, Role, Script, State
 from raftctl.failover.units.freezing import IdleWatch, find_obstacle, find_timed_out
-from raftctl.failover.units.status import Activity, CleanupState, KillReason, UnitStatus
+from raftctl.failover.units.status import Activity, CleanupState, UnitStatus
+from raftctl.failover.units.stop import KillReason
 
 DB = Resource(Kind.UNIT, "db", 7200 * S)
 WEB = Resource(Kind.UNIT, "web", 7200 * S)

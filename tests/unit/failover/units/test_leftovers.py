@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftctl.failover.causes import Reason
-from raftctl.failover.units import status as units
-from raftctl.failover.units.status import Activity, CleanupState, StopStep, UnitStatus, UnitStop, UnitWatch
+from raftctl.failover.units import status as unit_status
+from raftctl.failover.units import stop as unit_stop
+from raftctl.failover.units.status import Activity, CleanupState, UnitStatus, UnitWatch
+from raftctl.failover.units.stop import StopStep, UnitStop
 from raftctl.util.quantities import HOUR, SECOND
 
 WEB = "web.service"
@@ -83,7 +85,7 @@ def test_p6_a_cleanup_is_never_killed_and_fails_the_stop_if_it_lasts():
     assert not stop.first_step().kill
     assert poll(stop, stopping("stop-post")) == StopStep()
     assert not stop.advance(1, None, has_lease=False).kill
-    assert poll(stop, stopping("stop-post"), units.KILLED_WAIT_NS).error.reason is Reason.STOP_FAILED
+    assert poll(stop, stopping("stop-post"), unit_stop.KILLED_WAIT_NS).error.reason is Reason.STOP_FAILED
 
 
 @pytest.mark.parametrize(
@@ -118,7 +120,7 @@ def test_p6_jobs_get_one_sigterm_and_are_killed_only_at_the_deadline(has_lease):
     assert poll(stop, JOBS, HOUR, has_lease=has_lease) == StopStep()
     stop.force(HOUR)
     assert poll(stop, JOBS, HOUR, has_lease=has_lease) == StopStep(kill=(WEB,))
-    assert poll(stop, JOBS, HOUR + units.KILLED_WAIT_NS).error.reason is Reason.STOP_FAILED
+    assert poll(stop, JOBS, HOUR + unit_stop.KILLED_WAIT_NS).error.reason is Reason.STOP_FAILED
 
 
 def test_p6_the_daemon_of_an_init_script_is_terminated_although_its_stop_command_has_failed():
@@ -159,7 +161,7 @@ def test_p6_in_a_shutdown_a_bound_unit_outlives_a_listed_one_that_is_after_it():
 
 def test_raftctl_never_waits_for_its_own_stop():
     statuses = {WEB: ACTIVE._replace(bound=(OWN_UNIT, WORKER)), OWN_UNIT: ACTIVE._replace(bound=(WEB,))}
-    assert [each.bound for each in units.without_bound(statuses, OWN_UNIT).values()] == [(WORKER,), ()]
+    assert [each.bound for each in unit_status.without_bound(statuses, OWN_UNIT).values()] == [(WORKER,), ()]
 
 
 # --- an unfinished start
@@ -182,13 +184,13 @@ def test_any_other_start_is_interrupted_at_once(other):
 @pytest.mark.parametrize(("kind", "expected"), [("oneshot", False), ("forking", True)])
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_p6_an_interrupted_start_fails_the_stop_unless_it_leaves_only_processes(kind, expected, is_killed):
-    starting = STARTING._replace(type=kind, stop_timeout_ns=units.DEFAULT_STOP_NS)
+    starting = STARTING._replace(type=kind, stop_timeout_ns=unit_stop.DEFAULT_STOP_NS)
     stop = UnitStop(WEB, STARTED_NS)
     assert poll(stop, starting) == StopStep()
     if is_killed:
         stop.force(SECOND)
     else:
-        assert poll(stop, starting, units.START_WAIT_NS) == StopStep(stop=(WEB,))
+        assert poll(stop, starting, unit_stop.START_WAIT_NS) == StopStep(stop=(WEB,))
     assert is_verified(poll(stop, FAILED_START)) is expected
 
 

@@ -6,8 +6,10 @@ import pytest
 from support.samples import unit_properties
 
 from raftctl.failover.causes import Reason
-from raftctl.failover.units import status as units
-from raftctl.failover.units.status import Activity, StopStep, UnitStatus, UnitStop, UnitWatch
+from raftctl.failover.units import status as unit_status
+from raftctl.failover.units import stop as unit_stop
+from raftctl.failover.units.status import Activity, UnitStatus, UnitWatch
+from raftctl.failover.units.stop import StopStep, UnitStop
 from raftctl.util.quantities import HOUR, SECOND
 
 WEB = "web.service"
@@ -115,7 +117,7 @@ def test_p5_only_members_that_should_be_running_are_watched(owner, part, is_faul
     ],
 )
 def test_p5_a_unit_that_is_not_active_after_its_start_has_failed(status, hint):
-    assert hint in units.start_failure(WEB, status, "").detail
+    assert hint in unit_status.start_failure(WEB, status, "").detail
 
 
 @pytest.mark.parametrize(
@@ -156,7 +158,10 @@ def test_p6_without_the_lease_a_stop_fails_only_after_a_kill(seen):
     assert not any(stop.advance(now_ns, seen, has_lease=False).is_finished for now_ns in (0, HOUR))
     stop.force(HOUR)
     assert stop.advance(HOUR, seen, has_lease=False).kill == (WEB,)
-    assert stop.advance(HOUR + units.KILLED_WAIT_NS, seen, has_lease=False).error.reason is Reason.STOP_FAILED
+    assert (
+        stop.advance(HOUR + unit_stop.KILLED_WAIT_NS, seen, has_lease=False).error.reason
+        is Reason.STOP_FAILED
+    )
 
 
 def test_p6_a_pending_start_job_is_canceled():
@@ -234,8 +239,8 @@ def test_p6_during_a_shutdown_a_busy_mount_is_retried_for_a_while_after_its_firs
     assert not advance(0, ACTIVE._replace(has_job=True)).is_finished
     assert advance(HOUR, ACTIVE).stop_unordered == (MOUNT,)
     assert not advance(HOUR + SECOND, ACTIVE._replace(active=Activity.DEACTIVATING)).is_finished
-    assert advance(HOUR + units.UNMOUNT_RETRY_NS - 1, ACTIVE).stop_unordered == (MOUNT,)
-    assert advance(HOUR + units.UNMOUNT_RETRY_NS, ACTIVE).error.reason is Reason.STOP_FAILED
+    assert advance(HOUR + unit_stop.UNMOUNT_RETRY_NS - 1, ACTIVE).stop_unordered == (MOUNT,)
+    assert advance(HOUR + unit_stop.UNMOUNT_RETRY_NS, ACTIVE).error.reason is Reason.STOP_FAILED
 
 
 def test_a_member_that_a_timer_starts_may_finish():
@@ -257,13 +262,13 @@ def test_a_member_that_has_been_removed_is_not_restarting():
 
 
 def test_the_message_of_systemctl_is_kept_only_if_the_unit_has_not_failed():
-    assert units.start_failure(WEB, CRASHED, "See the journal").output == ""
-    assert units.start_failure(WEB, INACTIVE, "Access denied").output == "Access denied"
+    assert unit_status.start_failure(WEB, CRASHED, "See the journal").output == ""
+    assert unit_status.start_failure(WEB, INACTIVE, "Access denied").output == "Access denied"
 
 
 def test_a_unit_whose_dependency_has_failed_is_not_said_to_have_succeeded():
     error = "A dependency job for web.service failed. See 'journalctl -xe' for details."
-    cause = units.start_failure(WEB, INACTIVE, error)
+    cause = unit_status.start_failure(WEB, INACTIVE, error)
     assert (cause.detail, cause.output) == (f"it did not start; see: systemctl status {WEB}", error)
 
 
@@ -307,7 +312,7 @@ def test_p6_the_failed_stop_of_an_init_script_is_never_excused():
     ],
 )
 def test_p5_a_unit_that_would_hang_for_ever_after_a_crash_fails_and_is_killed(status, is_hung):
-    limit_ns = HUNG.stop_began_ns + units.DOWN_LIMIT_NS
+    limit_ns = HUNG.stop_began_ns + unit_status.DOWN_LIMIT_NS
     for now_ns, is_due in (limit_ns - 1, False), (limit_ns, is_hung):
         causes = UnitWatch(WEB, STARTED_NS).observe(now_ns, {WEB: status})
         assert [cause.reason for cause in causes] == [Reason.RESOURCE_FAILED] * is_due
@@ -323,10 +328,10 @@ def advance_held(stop, now_ns, **options):
 @pytest.mark.parametrize(
     ("options", "is_forced", "wait_ns"),
     [
-        ({}, False, units.LEFTOVER_WAIT_NS),
-        ({"has_lease": False}, False, units.LEFTOVER_WAIT_NS),
-        ({"exiting": {}}, False, units.UNMOUNT_RETRY_NS),
-        ({"has_lease": False}, True, units.KILLED_WAIT_NS),
+        ({}, False, unit_stop.LEFTOVER_WAIT_NS),
+        ({"has_lease": False}, False, unit_stop.LEFTOVER_WAIT_NS),
+        ({"exiting": {}}, False, unit_stop.UNMOUNT_RETRY_NS),
+        ({"has_lease": False}, True, unit_stop.KILLED_WAIT_NS),
     ],
 )
 def test_p6_a_mount_fails_to_stop_if_its_disk_is_not_released_in_time(options, is_forced, wait_ns):
@@ -359,5 +364,5 @@ def test_the_held_disk_of_another_group_does_not_fail_a_stop():
     ],
 )
 def test_p6_only_a_mount_that_will_check_the_same_disk_excuses_another(other, disk, is_held):
-    held = units.held_mounts({MOUNT: INACTIVE, "b.mount": other}, {MOUNT: "sda", "b.mount": disk})
+    held = unit_stop.held_mounts({MOUNT: INACTIVE, "b.mount": other}, {MOUNT: "sda", "b.mount": disk})
     assert (MOUNT in held) is is_held

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.failover.units.status import Activity, KillReason, StopStep, UnitStatus, UnitStop
+from raftctl.failover.units.status import Activity, UnitStatus
+from raftctl.failover.units.stop import KillReason, StopStep, UnitStop
 from raftctl.util.quantities import SECOND
 
 WEB = "web.service"

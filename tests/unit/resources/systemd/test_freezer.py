@@ -12,7 +12,7 @@ import pytest
 from support.fakes.systemctl import FakeSystemctl
 
 from raftctl.failover.model import Call, Completed, Kind, MustKill, Op, Resource
-from raftctl.failover.units.status import KillReason
+from raftctl.failover.units.stop import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import freezer
 from raftctl.resources.systemd.driver import UnitDriver

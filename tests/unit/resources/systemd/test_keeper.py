@@ -19,7 +19,7 @@ from raftctl.config import locate
 from raftctl.config.schema import Replication
 from raftctl.failover.model import Report, Script
 from raftctl.failover.units.keeper_terms import Terms
-from raftctl.failover.units.status import KillReason
+from raftctl.failover.units.stop import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import guards, keeper
 from raftctl.resources.systemd.keeper_file import LeaseEndWriter, LeaseFile
