@@ -336,7 +336,7 @@ def _has_terminal() -> bool:
 
 
 def require_pidfds() -> None:
-    """Raise `RaftctlError` if this host lacks pidfds, so that it fails now rather than on promotion."""
+    """Raise `RaftctlError` if this host lacks pidfds, so that it fails now rather than in a takeover."""
     try:
         descriptor = linux.pidfd_open(os.getpid())
         linux.pidfd_send_signal(descriptor, 0)

@@ -16,7 +16,7 @@ from raftctl.cluster.peers.split_brain import OtherCluster
 from raftctl.cluster.store.consistency import Drift
 from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.failover.database.rules import ReplicationStatus
-from raftctl.failover.model import ClusterView, FollowerRuns, PeerCopies, Role
+from raftctl.failover.model import ClusterView, FollowerRuns, PeerDuplicates, Role
 from raftctl.failover.notify.events import FenceTarget
 from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.kv.takeover_record import Pause, Record
@@ -45,7 +45,7 @@ class SilentHost(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """Why an elected leader has not been promoted yet. `until` is the latest end of the wait, if known.
+    """Why an elected leader has not taken over yet. `until` is the latest end of the wait, if known.
 
     `is_long` means that it is waiting for a host to stop its resources, not just for an entry to be applied.
     With `needs_proof`, only proof that they have stopped ends the wait. `silent` is the host to fence.
@@ -75,7 +75,7 @@ class NodeStatus(NamedTuple):
     fresh: bool = False  # as in `Hello`
     last_decision: Decision = STARTING  # of the core; for display only
     bootstrap_list: tuple[str, ...] = ()  # as in `Hello`
-    wait: Wait | None = None  # why promotion is blocked (P6)
+    wait: Wait | None = None  # why it may not take over (P6)
     record: int = 0  # the index of this leader's takeover record
     joining: JoinProgress | None = None  # the request to leave for another cluster
     has_started: bool = False  # this leader's resources have started
@@ -104,7 +104,7 @@ class NodeStatus(NamedTuple):
     cut_off: Cause | None = None  # as in `ClusterView`
     is_drained: bool = False  # as in `ClusterView`
     asked: tuple[str, ...] = ()  # as in `ClusterView`
-    peer_copies: tuple[PeerCopies, ...] = ()
+    peer_duplicates: tuple[PeerDuplicates, ...] = ()
     replication: ReplicationStatus | None = None  # None unless the cluster has a replicated database
 
     def renewed(self, view: View) -> NodeStatus:
@@ -157,7 +157,7 @@ class NodeStatus(NamedTuple):
             cut_off=self.cut_off,
             is_drained=self.is_drained,
             asked=self.asked,
-            peers=self.peer_copies,
+            peers=self.peer_duplicates,
         )
         last = self.last_record
         if last is None:

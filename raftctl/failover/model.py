@@ -6,7 +6,7 @@ Times ending in `_ns` are nanoseconds on a monotonic clock. Unix times are in se
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple, Optional, Union
+from typing import Annotated, NamedTuple, Optional, Union
 
 from raftctl.failover.causes import Cause
 from raftctl.failover.units.stop import STOP_LIMIT_NS, KillReason
@@ -198,7 +198,7 @@ class Eligibility(enum.Enum):
     ELIGIBLE = "eligible"
     DEGRADED = "degraded"  # an optional check fails
     LAST_RESORT = "last_resort"  # a resource failed here recently
-    UNHEALTHY = "unhealthy"  # never promoted, but keeps its resources until there is a successor
+    UNHEALTHY = "unhealthy"  # never takes over, but keeps its resources until there is a successor
     INELIGIBLE = "ineligible"  # backing off after a failure, or a stop has failed
 
 
@@ -208,7 +208,7 @@ class Role(enum.Enum):
     UNKNOWN = "unknown"
 
 
-class Duty(enum.Enum):
+class AgentMode(enum.Enum):
     """What the driver of `replication` may do on its own, besides polling."""
 
     STANDBY = "standby"  # keep the database a replica of the primary
@@ -303,7 +303,7 @@ class Op(enum.Enum):
     ADOPT = "adopt"
 
 
-class Copies(NamedTuple):
+class Duplicates(NamedTuple):
     """What a server tells the others about units that run outside raftctl's control (`duplicates.py`)."""
 
     wanted: Optional[tuple[str, ...]] = None
@@ -315,11 +315,11 @@ class Copies(NamedTuple):
     stopping: tuple[str, ...] = ()
 
 
-class PeerCopies(NamedTuple):
-    """The latest `copies` of another server, which are recent if it `is_heard`."""
+class PeerDuplicates(NamedTuple):
+    """The latest `duplicates` of another server, which are recent if it `is_heard`."""
 
     name: str
-    copies: Copies = Copies()
+    duplicates: Annotated[Duplicates, "copies"] = Duplicates()
     is_heard: bool = False
     can_answer: bool = True
 
@@ -339,9 +339,9 @@ class ClusterView(NamedTuple):
     `is_host_stopping`: the host is rebooting or powering off.
     `needs_proof`: the latest record asks that of a successor. `held_record`: this host's open record, if it
     is the Raft leader and knows that no other host has run resources since that was opened; otherwise 0.
-    `asked`: the latest `Copies.wanted`. `is_last_host`: this leader has nowhere to move the resources (P5.7).
-    `cut_off`: this host has lost a VIP's network, which another server has (P5.8).
-    `is_drained`: an operator has drained this host.
+    `asked`: the latest `Duplicates.wanted`. `is_last_host`: this leader has nowhere to move the resources
+    (P5.7). `cut_off`: this host has lost a VIP's network, which another server has (P5.8). `is_drained`: an
+    operator has drained this host.
     """
 
     role: Role = Role.UNKNOWN
@@ -363,7 +363,7 @@ class ClusterView(NamedTuple):
     needs_proof: bool = False
     held_record: int = 0
     asked: tuple[str, ...] = ()
-    peers: tuple[PeerCopies, ...] = ()
+    peers: tuple[PeerDuplicates, ...] = ()
     is_last_host: bool = False
     cut_off: Optional[Cause] = None
     is_drained: bool = False
@@ -802,8 +802,8 @@ class Report(NamedTuple):
     """The running units whose failure would not move the other resources (P6.12)."""
     frozen: tuple[str, ...] = ()
     """The units whose stop was frozen at its deadline (P6.4)."""
-    copies: Copies = Copies()
+    duplicates: Annotated[Duplicates, "copies"] = Duplicates()
     to_check: tuple[str, ...] = ()
     """The units for which the controller expects `UnitsChecked`."""
-    blocking_copy: tuple[str, str] = ("", "")
+    blocking_duplicate: Annotated[tuple[str, str], "blockingCopy"] = ("", "")
     """The unit that cannot be added yet, and the server that keeps running it (P6.16)."""

@@ -77,7 +77,7 @@ def to_observation(status: StatusReply, time: str) -> StatusObservation:
     problems = sorted(
         status.problems, key=lambda problem: (problem.code not in _NO_LEADER, not problem.critical)
     )
-    overview = (summary.paused(status), summary.headline(status), summary.why_not_promoted(status))
+    overview = (summary.paused(status), summary.headline(status), summary.why_no_takeover(status))
     is_planned = status.leader_change is not None and status.leader_change.code in _PLANNED
     seen = StatusObservation(
         name=name,

@@ -21,7 +21,9 @@ def find_active(status: StatusReply) -> MemberRow | None:
     """Return the leader, if all its resources are running."""
     leader = summary.find_leader(status.members)
     return (
-        leader if leader and summary.is_promoted(leader) and leader.resources.state is State.RUNNING else None
+        leader
+        if leader and summary.has_taken_over(leader) and leader.resources.state is State.RUNNING
+        else None
     )
 
 

@@ -137,7 +137,7 @@ def _facts(overview: Overview) -> list[str]:
     tenure_s = _tenure_s(overview)
     tenure = f"for {render_age(max(int(tenure_s * 1000), 0))}" if tenure_s is not None else ""
     voters = f"{status.voters_reachable} of {status.voters} voters reachable, {status.voters_needed} needed"
-    blocker = summary.why_not_promoted(status)
+    blocker = summary.why_no_takeover(status)
     return [
         summary.describe_leader(status) if summary.outage(status) else "",
         " · ".join(filter(None, (tenure, voters))) if status.voters else "",
@@ -243,7 +243,7 @@ def _describe_member(row: MemberRow, *, has_leader: bool) -> tuple[str, str]:
     if row.disk_full:
         return "error", "disk full"
     if row.is_leader:
-        return ("leader", "leader") if summary.is_promoted(row) else ("idle", "elected but not promoted")
+        return ("leader", "leader") if summary.has_taken_over(row) else ("idle", "elected but not promoted")
     if not row.is_voter:
         return "idle", "learner"
     label = "follower" if has_leader else "waiting for a leader"

@@ -80,7 +80,7 @@ def describe_leader(status: StatusReply) -> str:
         # The other hosts may have a leader.
         is_cut_off = any(problem.code in CUT_OFF for problem in status.problems)
         return f"{status.name(status.state.address)} cannot reach a leader" if is_cut_off else "no leader"
-    return f"{leader.name} leads" if is_promoted(leader) else f"{leader.name} is elected but not promoted"
+    return f"{leader.name} leads" if has_taken_over(leader) else f"{leader.name} is elected but not promoted"
 
 
 def _describe_non_member(state: StateReply) -> str:
@@ -92,7 +92,7 @@ def _describe_non_member(state: StateReply) -> str:
 
 
 def verdict(status: StatusReply) -> str:
-    """Return the number of problems, or "" if there are none but no leader is promoted."""
+    """Return the number of problems, or "" if there are none but no leader has taken over."""
     if status.problems:
         return counted(len(status.problems), "problem")
     return "no problems" if has_leader(status) else ""
@@ -100,11 +100,11 @@ def verdict(status: StatusReply) -> str:
 
 def has_leader(status: StatusReply) -> bool:
     leader = find_leader(status.members)
-    return leader is not None and is_promoted(leader)
+    return leader is not None and has_taken_over(leader)
 
 
 def is_critical(status: StatusReply) -> bool:
-    """Return True if no leader is promoted, or there is a critical problem."""
+    """Return True if no leader has taken over, or there is a critical problem."""
     return not has_leader(status) or any(problem.critical for problem in status.problems)
 
 
@@ -116,15 +116,15 @@ def find_leader(members: Sequence[MemberRow]) -> MemberRow | None:
     return claims[max(claims)] if claims else next((row for row in members if row.is_leader), None)
 
 
-def is_promoted(leader: MemberRow) -> bool:
+def has_taken_over(leader: MemberRow) -> bool:
     """Return True if an elected leader reports the state LEADER, or has sent no report."""
     return leader.report is None or leader.report.state == node_states.LEADER
 
 
-def why_not_promoted(status: StatusReply) -> str | None:
-    """Return why the elected leader is not promoted, unless a critical problem explains that already."""
+def why_no_takeover(status: StatusReply) -> str | None:
+    """Return why the elected leader has not taken over, unless a critical problem explains that already."""
     leader = find_leader(status.members)
-    if leader is None or is_promoted(leader) or any(problem.critical for problem in status.problems):
+    if leader is None or has_taken_over(leader) or any(problem.critical for problem in status.problems):
         return None
     return leader.report.reason if leader.report else None
 

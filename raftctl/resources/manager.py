@@ -223,14 +223,14 @@ class ResourceManager:
                 driver.on_emergency(report.emergency)
         if report.to_check != self.report.to_check:
             self.drivers[Kind.UNIT].check(report.to_check)
-        if report.blocking_copy != self.report.blocking_copy and any(report.blocking_copy):
-            self._context.log.info("%s starts once %s has stopped its copy", *report.blocking_copy)
+        if report.blocking_duplicate != self.report.blocking_duplicate and any(report.blocking_duplicate):
+            self._context.log.info("%s starts once %s has stopped its copy", *report.blocking_duplicate)
         if report != self.report:
             # The node must know that something may run before it does, in case this process dies (P6.5).
             self.report = report
             self._context.reports.send(Report)
             self._on_report(report)
-        self.database.follow(self.controller.database_duty)
+        self.database.follow(self.controller.agent_mode)
         for action in actions:
             self._perform(action)
         self._on_step(now, event, actions)

@@ -1,7 +1,8 @@
 """Converts typed records to and from JSON values.
 
 A record is a `NamedTuple`. Its JSON form is an object with the field names in camelCase; a trailing
-underscore is dropped, so `from_` becomes "from". A field may have these types:
+underscore is dropped, so `from_` becomes "from". A field that has been renamed keeps its stored name with
+`Annotated[X, "member"]`. A field may have these types:
 
 - `bool`, `int`, `float`, `str`, an enum (its value), `bytes` (base64) or another record;
 - `tuple[X, ...]`, `dict[str, X]` or `Optional[X]` (Python 3.9 cannot evaluate `X | None`);
@@ -80,15 +81,22 @@ class _Field(NamedTuple):
 
 @functools.cache
 def _fields(record_type: Any) -> tuple[_Field, ...]:
+    annotated = typing.get_type_hints(record_type, include_extras=True)
     return tuple(
         _Field(
-            re.sub("_(.?)", lambda match: match[1].upper(), name),
+            _member_name(name, annotated[name]),
             annotation,
             record_type._field_defaults.get(name, _REQUIRED),
             _is_tagged(annotation),
         )
         for name, annotation in typing.get_type_hints(record_type).items()
     )
+
+
+def _member_name(field: str, annotation: Any) -> str:
+    if typing.get_origin(annotation) is typing.Annotated:
+        return str(typing.get_args(annotation)[1])
+    return re.sub("_(.?)", lambda match: match[1].upper(), field)
 
 
 @functools.cache

@@ -36,7 +36,7 @@ from raftctl.cluster.store import consistency, requests
 from raftctl.cluster.store.requests import NodeResponse, RemoteAction, RemoteActionKind, RequestKind
 from raftctl.config.locate import lead_socket
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.model import Copies, Notice
+from raftctl.failover.model import Duplicates, Notice
 from raftctl.failover.notices import encode_notice
 from raftctl.kv.jobs import JOB_PREFIX
 from raftctl.kv.takeover_record import encode_pause
@@ -207,7 +207,7 @@ _FRAMES = (
     (hello.FROZEN, encode_notice(Notice.STOPPING, 1)),
     (hello.CLUSTER_ID, CLUSTER_ID.encode()),
     (hello.STORE_DIGEST, DIGEST),
-    (hello.COPIES, encode_record(Copies(("a.service",), ("a.service",)))),
+    (hello.DUPLICATES, encode_record(Duplicates(("a.service",), ("a.service",)))),
     (hello.POSITION, encode_record(PositionFrame(question="1.1"))),
     (hello.STEP_DOWN, encode_record(_CHANGE)),
     (hello.LEADER_CHANGE, encode_elections((Election(ADDRESS, 1_800_000_000_000, 8, _CHANGE),))),

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Callable
 
 from raftctl.cluster.networks import Network
-from raftctl.failover.database.scheduler import LocalData
+from raftctl.failover.database.following import LocalData
 from raftctl.resources.process import Outcome
 from raftctl.util.quantities import MILLISECOND
 from simulation.databases import Steps, VerbFailed

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Callable
 
-from raftctl.failover.database.scheduler import LocalData
+from raftctl.failover.database.following import LocalData
 from raftctl.util.quantities import MILLISECOND
 from simulation import shutdowns
 
@@ -71,7 +71,7 @@ def _erase(world: World, rng: Rng, database: Database) -> None:
 
 def _lose_file(world: World, rng: Rng, database: Database) -> None:
     database.host.lose_power()
-    if database.host.local_data.is_marked:
+    if database.host.local_data.was_emergency_primary:
         world.ledger.erased.add(database)  # nothing else says that an emergency start began its history
     database.host.local_data = LocalData()
 
@@ -137,7 +137,7 @@ def _strike_at_verb(world: World, rng: Rng, primary: Database) -> None:
         rng.choice((_crash, _power_off, _reboot, _cut_off))(world, rng, primary)
 
 
-def _strike_at_claim(world: World, rng: Rng, primary: Database) -> None:
+def _strike_at_nomination(world: World, rng: Rng, primary: Database) -> None:
     """Begin a switchover, and restart the successor's database while a slow disk delays its promotion."""
 
     def strike(database: Database) -> None:
@@ -145,7 +145,7 @@ def _strike_at_claim(world: World, rng: Rng, primary: Database) -> None:
         world.after(_span(rng, 1000), setattr, database.host, "disk_hangs", False)
         rng.choice((_crash, _erase))(world, rng, database)
 
-    world.replication.traps["claim"] = strike
+    world.replication.traps["nomination"] = strike
     if primary.host.process:
         world.transfers.request(primary.host.process, "")
 
@@ -187,6 +187,6 @@ INJECTORS: dict[str, Injector] = {
     "power_off_primary": _on(_power_off, primary_share=1.0),
     "reboot": _on(_reboot, primary_share=0.6),
     "strike_at_verb": _on(_strike_at_verb, primary_share=1.0),
-    "strike_at_claim": _on(_strike_at_claim, primary_share=1.0),
+    "strike_at_nomination": _on(_strike_at_nomination, primary_share=1.0),
     "stop_writing": _stop_writing,
 }

@@ -71,7 +71,10 @@ class Ledger:
         self._histories = itertools.count(1)
         self.counts: collections.Counter[str] = collections.Counter()
         self.tenure: _Tenure | None = None
-        self.claim: tuple[int, Database | None] = (0, None)  # the latest takeover record, and whose it is
+        self.nomination: tuple[int, Database | None] = (
+            0,
+            None,
+        )  # the latest takeover record, and whose it is
         self.heirs: set[Database] = set()  # those that an emergency start has promoted since `tenure` began
         self.live: list[Entry] = []  # the writes that the next primary should have
         self._served_ns = 0  # for how long primaries have accepted writes
@@ -214,15 +217,17 @@ class Ledger:
         tenure = self.tenure
         if tenure and tenure.database is database and not tenure.is_closed:
             tenure.is_switchover = False
-        elif tenure and self.claim[0] > tenure.record and self.claim[1] is database:
-            tenure.is_switchover = False  # from its claim on, the successor is the primary that has failed
+        elif tenure and self.nomination[0] > tenure.record and self.nomination[1] is database:
+            tenure.is_switchover = (
+                False  # from its nomination on, the successor is the primary that has failed
+            )
 
     def observe(self, process: Process, status: NodeStatus) -> None:
         """Follow the takeover records. Until the last primary's is closed, a fault makes a failover."""
         tenure = self.tenure
         record = status.last_record
-        if record and record.instance == process.instance and record.index > self.claim[0]:
-            self.claim = record.index, process.host.database
+        if record and record.instance == process.instance and record.index > self.nomination[0]:
+            self.nomination = record.index, process.host.database
         if tenure is None or record is None:
             return
         if record.done and record.index > self._served_record:

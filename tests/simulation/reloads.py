@@ -118,9 +118,9 @@ class ConfigFile:
     def expect_answer(self, name: str, other: Host) -> None:
         """Note the copy of `name` on `other`, if this host has heard of it while waiting to add that unit."""
         process = self._host.process
-        peers = process.published.peer_copies if process else ()
-        is_known = any(name in peer.copies.running and other.name in peer.name for peer in peers)
-        if is_known and name in (self._report.copies.wanted or ()):
+        peers = process.published.peer_duplicates if process else ()
+        is_known = any(name in peer.duplicates.running and other.name in peer.name for peer in peers)
+        if is_known and name in (self._report.duplicates.wanted or ()):
             self._known_copies.setdefault(name, []).append(other)
 
     def check_addition(self, name: str) -> None:

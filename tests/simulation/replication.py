@@ -35,7 +35,7 @@ class Replication:
         self._engine = self._rng.choice(world.profile.engines or ("",))
         self.databases: list[Database] = []
         self._choices: list[Database] = []  # by token
-        self.traps: dict[str, Callable[[Database], None]] = {}  # by verb, or "claim"
+        self.traps: dict[str, Callable[[Database], None]] = {}  # by verb, or "nomination"
         self._write_share = 0.0
         self.is_quiet = False  # the client does not write
 
@@ -151,8 +151,8 @@ class Replication:
     def _why_operator(self) -> str:
         """Return the documented reason why no database may be promoted without `raftctl promote`, or ""."""
         ledger = self._world.ledger
-        # A database is the last primary from its claim or emergency start on, even without a promotion.
-        if ledger.erased & {ledger.claim[1], ledger.tenure and ledger.tenure.database, *ledger.heirs}:
+        # A database is the last primary from its nomination or emergency start on, even without a promotion.
+        if ledger.erased & {ledger.nomination[1], ledger.tenure and ledger.tenure.database, *ledger.heirs}:
             return "the last primary has lost its data"
         if ledger.tenure is None:
             return "several have data" if sum(bool(each.log) for each in self.databases) > 1 else ""
@@ -179,7 +179,7 @@ class Replication:
         lines = []
         for database in self.databases:
             process = database.host.process
-            state = process.machine.promotions.fitness.objection or "fit" if process else "down"
+            state = process.machine.promotions.objection or "fit" if process else "down"
             source = database.source.host.name if database.source else "none"
             lines.append(f"{database.host.name}: {len(database.log)} entries, source {source}, {state}")
         return "; ".join(lines)

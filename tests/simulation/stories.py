@@ -170,7 +170,7 @@ def _status(host: Host) -> str:
     ]
     parts += [f"runs {' and '.join(running)}"] * bool(running)
     if host.database and process:
-        parts += _describe_database(host.database, process.machine.promotions.fitness.objection)
+        parts += _describe_database(host.database, process.machine.promotions.objection)
     report = host.supervisor.report if host.supervisor else None
     if report and report.cause:
         parts.append(f"{report.eligibility.value.replace('_', ' ')} ({summarize(report.cause)})")

@@ -35,15 +35,17 @@ def promote(node: NodeConfig, database: Resource) -> None:
         raise RaftctlError("the database is not a primary after promote")
 
 
-def is_marked(node: NodeConfig) -> bool:
-    return local_data.read(node.data_dir).is_marked
+def was_emergency_primary(node: NodeConfig) -> bool:
+    return local_data.read(node.data_dir).was_emergency_primary
 
 
 def unmark(node: NodeConfig) -> str:
     """Keep the cluster from preferring a database that has not served. Return an error message, or ""."""
-    if not is_marked(node):
+    if not was_emergency_primary(node):
         return ""
-    return local_data.write(node.data_dir, local_data.read(node.data_dir)._replace(is_marked=False))
+    return local_data.write(
+        node.data_dir, local_data.read(node.data_dir)._replace(was_emergency_primary=False)
+    )
 
 
 def demote(node: NodeConfig, database: Resource) -> str:

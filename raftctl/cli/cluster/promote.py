@@ -31,7 +31,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _is_active(row: MemberRow) -> bool:
-    return row.report is not None and summary.is_promoted(row)
+    return row.report is not None and summary.has_taken_over(row)
 
 
 def _confirm(status: StatusReply, options: argparse.Namespace) -> str:

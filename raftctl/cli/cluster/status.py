@@ -188,7 +188,7 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
     if change and change.outage_since and change.outage_ms is not None:
         outage = summary.describe_downtime(change.outage_since, change.outage_ms, change.time, change.code)
         yield "last outage", outage
-    yield "not promoted", summary.why_not_promoted(status) or ""
+    yield "not promoted", summary.why_no_takeover(status) or ""
     yield from (("resources", text) for text in summary.running_resources(status))
     yield from summary.stopped_resources(status)
     for row in status.members:
@@ -355,7 +355,7 @@ def evaluate(status: StatusReply) -> tuple[int, str, str]:
         summary.outage(status),
         summary.paused(status),
         summary.headline(status),
-        summary.why_not_promoted(status),
+        summary.why_no_takeover(status),
         *(problem.problem for problem in status.problems),
     ]
     return level, "; ".join(filter(None, parts)), _performance_data(status) if status.members else ""

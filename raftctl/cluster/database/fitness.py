@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from raftctl.cluster.database.position_exchange import PositionExchange, PositionFrame
@@ -26,16 +27,15 @@ from raftctl.util.refusals import Refusal, RefusalReason
 
 # How long a database may make no progress toward the final position.
 PROGRESS_NS = 3 * SECOND
-_NO_KEY = 'this host has no "replication" key, but another server has'
 
 
 class PromotionContext(NamedTuple):
     """The state of the takeover.
 
     `is_holding`: this host has, or has proposed, a takeover record that is in use. `is_authoritative`: it
-    is the leader, with its lease and its no-op. `is_willing`: as in `PositionFrame`. `is_stranded`: this
-    host has lost both a VIP's network and the first network. The second may not admit the replicas, so it
-    hands over even if none catches up (P5.8).
+    is the leader, with its lease and its no-op. `is_host_eligible`: as in `PositionFrame`. `is_stranded`:
+    this host has lost both a VIP's network and the first network. The second may not admit the replicas, so
+    it hands over even if none catches up (P5.8).
     """
 
     record: Record
@@ -43,12 +43,46 @@ class PromotionContext(NamedTuple):
     is_paused: bool = False
     is_holding: bool = False
     is_authoritative: bool = False
-    is_willing: bool = False
+    is_host_eligible: bool = False
     is_stranded: bool = False
 
 
-class Fitness:
-    """What this node knows about the databases in the current tick, and its verdict on its own."""
+class Fitness(NamedTuple):
+    """What this node knows about the databases at one moment, and its verdict on its own."""
+
+    context: PromotionContext = PromotionContext(Record(0, 0, "", 0, 0, done=True))
+    primary: PrimaryRecord = PrimaryRecord()
+    """The stored record, with what follows from a pause or from an emergency start."""
+    report: DatabaseReport = DatabaseReport()
+    """The supervisor's, without a position if that is too old."""
+    reports: Mapping[Instance, DatabaseReport] = {}
+    """Those of all servers that are heard, including this one."""
+    unfit: UnfitReason | None = None
+    is_catching_up: bool = False
+    """The local database lacks the final position, but may still reach it."""
+
+
+def is_led_by_holder(core: Core, context: PromotionContext) -> bool:
+    """Return True if the leader has the open takeover record."""
+    if core.role == LEADER:
+        return context.is_holding
+    return not context.record.done and context.record.instance == core.view().leader
+
+
+def other_servers(core: Core, own: Instance) -> list[Instance]:
+    return [
+        member.instance
+        for member in core.configuration.members
+        if member.instance != own and not core.is_witness(member.instance)
+    ]
+
+
+def refuse_unfit(name: str, unfit: UnfitReason) -> Refusal:
+    return Refusal(RefusalReason.DATABASE_UNFIT, name, unfit.describe())
+
+
+class FitnessJudge:
+    """Computes a `Fitness`. It remembers only when the local database last made progress."""
 
     def __init__(
         self,
@@ -66,22 +100,20 @@ class Fitness:
         self._store = store
         self._exchange = exchange
         self._listed = listed
-        self.has_database = has_database
-        self.context = PromotionContext(Record(0, 0, "", 0, 0, done=True))
-        self.primary = PrimaryRecord()  # the stored record, with what this node knows besides
-        self.report = DatabaseReport()  # the supervisor's, unless that is too old
-        self.unfit: UnfitReason | None = None
-        self._progress: tuple[object, Instant] = (None, LONG_AGO)
+        self._has_database = has_database
+        self._progress: object = None
+        self._progressed_at = LONG_AGO
 
-    def refresh(self, now: Instant, context: PromotionContext) -> None:
-        self.context = context
-        self.report = self._own_report(now)
-        self.primary = self._complete_record()
-
-    def judge(self, now: Instant) -> None:
-        """Set `unfit`. The stored record may have changed since `refresh`."""
-        self.primary = self._complete_record()
-        self.unfit = self._why_unfit(now) if self.has_database and not self.context.is_holding else None
+    def judge(self, now: Instant, context: PromotionContext) -> Fitness:
+        report = self._own_report(now)
+        reports = {self._own: report} if self._has_database else {}
+        reports.update({instance: frame.report for instance, frame in self._exchange.heard.items()})
+        primary = self._complete_record(context, reports)
+        if not self._has_database or context.is_holding:
+            return Fitness(context, primary, report, reports)
+        is_catching_up = self._is_catching_up(now, primary, report.position)
+        unfit = self._why_unfit(primary, report.position, is_catching_up=is_catching_up)
+        return Fitness(context, primary, report, reports, unfit, is_catching_up)
 
     def _own_report(self, now: Instant) -> DatabaseReport:
         exchange = self._exchange
@@ -90,77 +122,44 @@ class Fitness:
         is_stalled = since is not None and now.since(since) > STALL_NS
         return exchange.report._replace(position=DataPosition()) if is_stalled else exchange.report
 
-    def reports(self) -> dict[Instance, DatabaseReport]:
-        own = {self._own: self.report} if self.has_database else {}
-        return {**own, **{instance: frame.report for instance, frame in self._exchange.heard.items()}}
-
-    @property
-    def is_led_by_holder(self) -> bool:
-        """Whether the leader has the open takeover record."""
-        record = self.context.record
-        if self._core.role == LEADER:
-            return self.context.is_holding
-        return not record.done and record.instance == self._core.view().leader
-
-    def _complete_record(self) -> PrimaryRecord:
-        """Return the stored record with what follows from a pause or from an emergency start."""
+    def _complete_record(
+        self, context: PromotionContext, reports: Mapping[Instance, DatabaseReport]
+    ) -> PrimaryRecord:
         primary = self._store.current
-        if self.is_led_by_holder:
+        if is_led_by_holder(self._core, context):
             return primary
-        if primary.host and not self.context.record.is_managed:
-            primary = primary._replace(is_unwatched=True)
-        heirs = [each for each, report in self.reports().items() if rules.is_heir(primary, each, report)]
-        if heirs and not self.context.is_paused:
+        if primary.host and not context.record.is_managed:
+            primary = primary._replace(may_have_gaps=True)
+        heirs = [
+            each for each, report in reports.items() if rules.succeeds_by_emergency(primary, each, report)
+        ]
+        if heirs and not context.is_paused:
             return rules.inherit(primary, primary.host if primary.host in heirs else min(heirs))
         return primary
 
-    def _why_unfit(self, now: Instant) -> UnfitReason | None:
-        position = self.report.position
-        state = (self.primary.promotion, self.primary.is_final, position)
-        if state != self._progress[0]:
-            self._progress = state, now
-        unfit = rules.why_unfit(self.primary, self._own, position)
-        if unfit is UnfitReason.NO_PRIMARY and self._may_be_first():
-            return None
-        return None if unfit is UnfitReason.INCOMPLETE and self.is_catching_up(now) else unfit
-
-    def is_catching_up(self, now: Instant) -> bool:
-        """Return True if the local database lacks the final position, but may still reach it."""
-        primary = self.primary
-        is_behind = 0 < rules.count_reached(primary, self.report.position) < len(primary.samples)
-        is_late = now.reached(self._progress[1].plus(PROGRESS_NS))
+    def _is_catching_up(self, now: Instant, primary: PrimaryRecord, position: DataPosition) -> bool:
+        progress = (primary.promotion, primary.is_final, position)
+        if progress != self._progress:
+            self._progress = progress
+            self._progressed_at = now
+        is_behind = 0 < rules.count_reached(primary, position) < len(primary.samples)
+        is_late = now.reached(self._progressed_at.plus(PROGRESS_NS))
         return primary.is_final and is_behind and not (primary.chosen or is_late)
 
-    def other_servers(self) -> list[Instance]:
-        return [
-            member.instance
-            for member in self._core.configuration.members
-            if member.instance != self._own and not self._core.is_witness(member.instance)
-        ]
+    def _why_unfit(
+        self, primary: PrimaryRecord, position: DataPosition, *, is_catching_up: bool
+    ) -> UnfitReason | None:
+        unfit = rules.why_unfit(primary, self._own, position)
+        if unfit is UnfitReason.NO_PRIMARY and self._may_be_first(position):
+            return None
+        return None if unfit is UnfitReason.INCOMPLETE and is_catching_up else unfit
 
-    def _may_be_first(self) -> bool:
+    def _may_be_first(self, position: DataPosition) -> bool:
         """Return True if every server has reported, and the local database has all their data."""
         addresses = [member.address for member in self._core.configuration.members]
-        others = [self._exchange.heard.get(each, PositionFrame()) for each in self.other_servers()]
+        others = [
+            self._exchange.heard.get(each, PositionFrame()) for each in other_servers(self._core, self._own)
+        ]
         return all(each in addresses for each in self._listed) and rules.may_be_first(
-            self.report.position, [frame.report.position for frame in others]
+            position, [frame.report.position for frame in others]
         )
-
-    @property
-    def objection(self) -> str:
-        """Why replication keeps this host from leading, or ""."""
-        if not self.has_database:
-            # It would serve a read-only database.
-            is_odd = self.primary.host and self._exchange.heard and not self.context.is_holding
-            return _NO_KEY if is_odd and not self._core.is_witness(self._own) else ""
-        if self.unfit and self._exchange.reported_at is None:
-            return "the database has not been checked yet"
-        return f"the database {self.unfit.describe()}" if self.unfit else ""
-
-    @property
-    def own_refusal(self) -> Refusal | None:
-        """Why the local database must not be promoted, if so."""
-        return self.refusal(self._own, self.unfit) if self.unfit else None
-
-    def refusal(self, instance: Instance, unfit: UnfitReason) -> Refusal:
-        return Refusal(RefusalReason.DATABASE_UNFIT, self._core.name(instance), unfit.describe())

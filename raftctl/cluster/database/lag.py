@@ -11,25 +11,24 @@ from raftctl.util.quantities import MILLISECOND
 
 
 class LagMeter:
-    def __init__(self, store: PrimaryStore, exchange: PositionExchange, fitness: Fitness) -> None:
+    def __init__(self, store: PrimaryStore, exchange: PositionExchange) -> None:
         self._store = store
         self._exchange = exchange
-        self._fitness = fitness
         self._complete_at: Instant | None = None  # the local database has all writes until then
         self._served_at = LONG_AGO  # when another host was last known to be the primary
 
     def on_served_elsewhere(self, now: Instant) -> None:
         self._served_at = now
 
-    def measure(self) -> int | None:
+    def measure(self, fitness: Fitness) -> int | None:
         """Return for how many ms the primary has taken writes that the local database lacks, if known."""
-        primary = self._fitness.primary
-        position = self._fitness.report.position
+        primary = fitness.primary
+        position = fitness.report.position
         reported_at = self._exchange.reported_at
         count = rules.count_reached(primary, position)
         if reported_at is None or not rules.contains(primary, position):
             return None
-        if count == len(primary.samples) or self._fitness.context.is_holding:
+        if count == len(primary.samples) or fitness.context.is_holding:
             self._complete_at = min(reported_at, self._store.changed_at)
             return 0
         if count:

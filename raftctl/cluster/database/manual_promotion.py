@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from typing import NamedTuple
 
-from raftctl.cluster.database.fitness import Fitness
+from raftctl.cluster.database.fitness import Fitness, refuse_unfit
 from raftctl.cluster.database.position_exchange import PositionExchange
 from raftctl.cluster.database.primary_store import PrimaryStore
 from raftctl.cluster.records import decode_record, encode_record
@@ -36,16 +36,13 @@ def encode_choice(instance: Instance, offer: str) -> bytes:
 
 
 class OperatorChoices(NodeRequestHandler):
-    """Call only within a tick, after `fitness` has been refreshed."""
+    """Call only within a tick."""
 
-    def __init__(
-        self, own: Instance, core: Core, store: PrimaryStore, exchange: PositionExchange, fitness: Fitness
-    ) -> None:
+    def __init__(self, own: Instance, core: Core, store: PrimaryStore, exchange: PositionExchange) -> None:
         self._own = own
         self._core = core
         self._store = store
         self._exchange = exchange
-        self._fitness = fitness
         self._chosen_at: Instant | None = None
         self._choices: dict[int, _Choice] = {}
         self._chosen: list[int] = []  # the requests whose choice is being committed
@@ -68,7 +65,7 @@ class OperatorChoices(NodeRequestHandler):
     def withdraw(self, token: int) -> bool:
         return self._choices.pop(token, None) is not None
 
-    def answer(self, now: Instant) -> list[tuple[int, NodeResponse | None]]:
+    def answer(self, now: Instant, fitness: Fitness) -> list[tuple[int, NodeResponse | None]]:
         """Return the responses to PROMOTE requests. None passes the request on to the next leader."""
         responses: list[tuple[int, NodeResponse | None]] = []
         is_leader = self._core.role == LEADER
@@ -77,46 +74,49 @@ class OperatorChoices(NodeRequestHandler):
             # finds out whether the choice was committed.
             responses += [(token, NodeResponse(None)) for token in self._chosen]
             self._chosen = []
-        if is_leader and (not self._fitness.context.is_authoritative or self._core.is_transferring):
+        if is_leader and (not fitness.context.is_authoritative or self._core.is_transferring):
             return responses
         for token, choice in self._choices.items():
             if not is_leader:
                 responses.append((token, None))
-            elif refusal := self._why_not_choose(choice):
+            elif refusal := self._why_not_choose(choice, fitness):
                 responses.append((token, refuse(refusal)))
             else:
-                history = self._fitness.reports()[choice.instance].position.history
+                history = fitness.reports[choice.instance].position.history
                 self._store.write(
-                    now, self._fitness.primary._replace(chosen=choice.instance, chosen_history=history)
+                    now, fitness.primary._replace(chosen=choice.instance, chosen_history=history)
                 )
-                self._fitness.primary = self._store.current
                 self._chosen_at = now
                 self._chosen.append(token)
         self._choices = {}
         return responses
 
-    def _why_not_choose(self, choice: _Choice) -> Refusal | None:
+    def _why_not_choose(self, choice: _Choice, fitness: Fitness) -> Refusal | None:
         instance = choice.instance
         name = self._core.name(instance)
-        report = self._fitness.reports().get(instance)
+        report = fitness.reports.get(instance)
         frame = self._exchange.heard.get(instance)
-        if self._fitness.context.is_paused:
+        if fitness.context.is_paused:
             return Refusal(RefusalReason.PAUSED)
-        if self._fitness.context.is_holding:
+        if fitness.context.is_holding:
             return Refusal(RefusalReason.PRIMARY_RUNNING, self._core.name(self._own), name)
         if report is None:
             return Refusal(RefusalReason.NO_DATABASE, name)
         if report.position.role is DatabaseRole.DOWN:
-            return self._fitness.refusal(instance, UnfitReason.DOWN)
-        if not (frame.is_willing if frame else self._fitness.context.is_willing):
+            return refuse_unfit(name, UnfitReason.DOWN)
+        if not (frame.is_host_eligible if frame else fitness.context.is_host_eligible):
             return Refusal(RefusalReason.SUCCESSOR_INELIGIBLE, name)
-        return None if choice.offer == self.offer(instance) else Refusal(RefusalReason.CHOICE_OUTDATED, name)
+        return (
+            None
+            if choice.offer == self.offer(instance, fitness)
+            else Refusal(RefusalReason.CHOICE_OUTDATED, name)
+        )
 
-    def offer(self, instance: Instance) -> str:
+    def offer(self, instance: Instance, fitness: Fitness) -> str:
         """Return a digest of what an operator weighs: the last primary, and which databases answer."""
         histories = sorted(
             (each, report.position.history)
-            for each, report in self._fitness.reports().items()
+            for each, report in fitness.reports.items()
             if report.position.role is not DatabaseRole.DOWN
         )
         return f"{zlib.crc32(repr((self._store.current.promotion, instance, histories)).encode()):08x}"

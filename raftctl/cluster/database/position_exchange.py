@@ -1,13 +1,13 @@
 """Carries the state of each server's database to all members, outside the log (P10). Pure.
 
 A server sends a POSITION frame after each report of its supervisor, and at least once a second. A leader that
-needs fresh positions puts a new *question* into its frames. The others then begin a new *round*, which makes
+needs fresh positions puts a new *question* into its frames. The others then begin a new *poll*, which makes
 their supervisors run `position`, and name the question once they have the result.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple, Optional
+from typing import Annotated, NamedTuple, Optional
 
 from raftctl.cluster.hello import POSITION
 from raftctl.cluster.peers.transport import Transport
@@ -31,7 +31,7 @@ class PositionFrame(NamedTuple):
     report: DatabaseReport = DatabaseReport()
     unfit: Optional[UnfitReason] = None
     lag_ms: Optional[int] = None
-    is_willing: bool = False
+    is_host_eligible: Annotated[bool, "isWilling"] = False
     """Nothing but its database can keep the sender from leading."""
     stopped: int = 0
     """The sender's `Report.stopped_through`."""
@@ -64,32 +64,32 @@ class PositionExchange:
         self._transport = transport
         self.report = DatabaseReport()
         self.reported_at: Instant | None = None
-        self.round = 0
-        self.unanswered_since: Instant | None = None  # when the oldest round without a report began
+        self.poll = 0
+        self.unanswered_since: Instant | None = None  # when the oldest poll without a report began
         self.question = ""
         self.heard: dict[Instance, PositionFrame] = {}
         self._heard_until: dict[Instance, Instant] = {}
-        self._asked = ("", 0)  # the last question, and the round that it began
+        self._asked = ("", 0)  # the last question, and the poll that it began
         self._sent: PositionFrame | None = None
         self._repeat_at = LONG_AGO
 
     def receive_report(self, now: Instant, report: DatabaseReport) -> None:
         self.report = report
         self.reported_at = now
-        if report.round >= self.round:
+        if report.poll >= self.poll:
             self.unanswered_since = None
 
-    def begin_round(self, now: Instant) -> int:
-        """Have the supervisor run `position`. Return the round of the reports that are taken from now on."""
-        # The supervisor may still report a round of the previous node process.
-        self.round = max(self.round + 1, now.boot // 1000)
+    def begin_poll(self, now: Instant) -> int:
+        """Have the supervisor run `position`. Return the poll of the reports that are taken from now on."""
+        # The supervisor may still report a poll of the previous node process.
+        self.poll = max(self.poll + 1, now.boot // 1000)
         self.unanswered_since = self.unanswered_since or now
-        return self.round
+        return self.poll
 
     def ask(self, now: Instant, term: int) -> int:
-        """Begin a round on this leader and on all other servers."""
-        self.question = f"{term}.{self.begin_round(now)}"
-        return self.round
+        """Begin a poll on this leader and on all other servers."""
+        self.question = f"{term}.{self.begin_poll(now)}"
+        return self.poll
 
     def connected(self, address: str) -> None:
         if self._sent:
@@ -102,7 +102,7 @@ class PositionExchange:
         self.heard[instance] = frame
         self._heard_until[instance] = now.plus(_HEARD_NS)
         if frame.question not in ("", self._asked[0]):
-            self._asked = frame.question, self.begin_round(now)
+            self._asked = frame.question, self.begin_poll(now)
         return frame
 
     def expire(self, now: Instant) -> None:
@@ -113,7 +113,7 @@ class PositionExchange:
     def send(self, now: Instant, frame: PositionFrame) -> PositionFrame:
         """Complete `frame`, send it if it has changed or is due again, and return it."""
         question, number = self._asked
-        answers = question if self.report.round >= number else ""
+        answers = question if self.report.poll >= number else ""
         frame = frame._replace(report=_clean(frame.report), question=self.question, answers=answers)
         if frame != self._sent or now.reached(self._repeat_at):
             self._sent = frame

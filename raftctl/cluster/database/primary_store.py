@@ -18,7 +18,7 @@ from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import LONG_AGO, Instant
 
 # No database fits this record, so only an operator can choose one.
-_UNREADABLE = PrimaryRecord(host="unknown", is_unwatched=True)
+_UNREADABLE = PrimaryRecord(host="unknown", may_have_gaps=True)
 
 
 def _parse(value: bytes) -> PrimaryRecord:
@@ -35,8 +35,9 @@ def _parse(value: bytes) -> PrimaryRecord:
 
 
 def _find_value(store: Store) -> bytes | None:
-    """Return the key's value, unless a host has since opened a takeover record without a claim."""
-    # A claim directly precedes its record. A host without `replication` makes none, and may use a database.
+    """Return the key's value, unless a host has since opened a takeover record without a nomination."""
+    # A nomination directly precedes its record. A host without `replication` makes none, and may use a
+    # database.
     value, revision = store.get(REPLICATION_KEY) or (None, 0)
     return None if store.takeover and store.takeover.index > revision + 1 else value
 
@@ -50,7 +51,7 @@ def carry_over(store: Store, index: int, former: Instance, instance: Instance) -
     if value is not None:
         primary = _parse(value)
         host = instance if former and primary.host == former else primary.host or _UNREADABLE.host
-        primary = primary._replace(host=host, is_final=False, is_unwatched=True, chosen="")
+        primary = primary._replace(host=host, is_final=False, may_have_gaps=True, chosen="")
         store.apply(index, encode_put(REPLICATION_KEY, encode_record(primary)))
 
 

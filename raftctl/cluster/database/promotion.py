@@ -1,28 +1,34 @@
 """Decides which server's database is promoted, by the rules of `failover/database/rules.py` (P10). Pure.
 
 - A server whose database is unfit (`fitness.py`) is not eligible to lead.
-- A leader opens a takeover record only at the *gate*. There it takes a position after the previous primary
-  has stopped, passes the leadership to a server with newer data if there is one, and stores its claim.
+- A leader opens a takeover record only once it has passed the promotion check (`promotion_check.py`).
 - Before a switchover stops anything, the successor must reach a position that the primary had after the
-  request. `sampling.py` then stores the final position, for which the successor waits at the gate.
+  request. `sampling.py` then stores the final position, for which the successor waits in that check.
 
 `leadership/role.py` calls this module. `position_exchange.py` brings it the positions.
 """
 
 from __future__ import annotations
 
-import re
 from typing import NamedTuple, Optional
 
-from raftctl.cluster.database.fitness import Fitness, PromotionContext
+from raftctl.cluster.database.fitness import (
+    Fitness,
+    FitnessJudge,
+    PromotionContext,
+    is_led_by_holder,
+    other_servers,
+    refuse_unfit,
+)
 from raftctl.cluster.database.lag import LagMeter
 from raftctl.cluster.database.manual_promotion import OperatorChoices
 from raftctl.cluster.database.position_exchange import PositionExchange, PositionFrame
 from raftctl.cluster.database.primary_store import PrimaryStore
+from raftctl.cluster.database.promotion_check import PromotionCheck, PromotionState
 from raftctl.cluster.database.sampling import PrimarySampler
 from raftctl.cluster.peers.reach import Reach
 from raftctl.cluster.peers.transport import Transport
-from raftctl.failover.database import rules
+from raftctl.cluster.store.requests import NodeResponse
 from raftctl.failover.database.rules import (
     DatabaseRole,
     DataPosition,
@@ -43,29 +49,16 @@ from raftctl.util.refusals import Refusal, RefusalReason
 CATCH_UP_NS = 5 * SECOND
 # How long a stranded leader does. It then stops anyway, early enough for the replica to be within `maxLag`.
 _STRANDED_NS = 2 * SECOND
-# How long a leader waits for the positions of the servers that are up.
-ANSWER_NS = SECOND
-# How long a leader tries to pass the leadership to a server with newer data.
-_YIELD_NS = 15 * SECOND
-# A position from a round that began before the gate was reached is good for this long.
-_FRESH_NS = 500 * MILLISECOND
 _POLL_NS = 100 * MILLISECOND
+_NO_KEY = 'this host has no "replication" key, but another server has'
 
 
 class CatchUp(NamedTuple):
-    """A switchover's wait until `until`. `target` is the primary's first position from `round` on."""
+    """A switchover's wait until `until`. `target` is the primary's first position from `poll` on."""
 
-    round: int
+    poll: int
     until: Instant
     target: Optional[DataPosition] = None
-
-
-class _Round(NamedTuple):
-    """A round that began when the resources under the takeover record `record` had stopped."""
-
-    record: int = 0
-    number: int = 0
-    began: Instant = LONG_AGO
 
 
 class Promotions:
@@ -90,13 +83,12 @@ class Promotions:
         self.exchange = PositionExchange(transport)
         self.store = store
         self._sampler = PrimarySampler(self.store, self.exchange, max_lag_ns)
-        self.fitness = Fitness(own, core, store, self.exchange, listed, has_database=self.has_database)
-        self.choices = OperatorChoices(own, core, store, self.exchange, self.fitness)
-        self._lag = LagMeter(store, self.exchange, self.fitness)
-        self._fresh = _Round()
-        self._cleared = 0  # the takeover record that follows this process's last claim
-        self._gate = (0, 0, LONG_AGO, LONG_AGO)  # term, record, arrival and last visit
-        self._yield_by = (0, LONG_AGO)  # term and deadline
+        self._judge = FitnessJudge(own, core, store, self.exchange, listed, has_database=self.has_database)
+        self.fitness = Fitness()  # judged anew in each tick, and after a nomination or an operator's choice
+        self.choices = OperatorChoices(own, core, store, self.exchange)
+        self.check = PromotionCheck(own, core, store, self.exchange, transport)
+        self._lag = LagMeter(store, self.exchange)
+        self._promotion_record = 0  # the takeover record that follows this process's last nomination
         self._urgent_until = LONG_AGO
         self.status: ReplicationStatus | None = None
 
@@ -114,30 +106,57 @@ class Promotions:
         if self._core.configuration.find(instance):
             frame = self.exchange.receive(now, instance, body)
             record = self.fitness.context.record
-            # This saves the successor's wait for a position at the gate.
-            if instance == record.instance and frame.stopped >= record.index > self._fresh.record:
-                self._fresh = _Round(record.index, self.exchange.begin_round(now), now)
+            if instance == record.instance and frame.stopped >= record.index:
+                self.check.on_stopped(now, record.index)
 
     def advance(self, now: Instant, context: PromotionContext) -> Instant | None:
         """Judge the local database, and keep the stored record current. Return when to call again."""
         self.exchange.expire(now)
         self.store.refresh(now)
-        self.fitness.refresh(now, context)
+        stored = self.store.current
+        self.fitness = self._judge.judge(now, context)
         due = self._maintain(now) if context.is_authoritative else None
+        if self.store.current is not stored:
+            self.fitness = self._judge.judge(now, context)
         if self._core.role != LEADER:
             self.exchange.question = ""
             self.choices.on_not_leading()
-        self.fitness.judge(now)
         return min(
-            filter(None, (due, now.plus(_POLL_NS) if self.fitness.is_catching_up(now) else None)),
+            filter(None, (due, now.plus(_POLL_NS) if self.fitness.is_catching_up else None)),
             default=None,
         )
+
+    def answer_choices(self, now: Instant) -> list[tuple[int, NodeResponse | None]]:
+        """Return the responses to PROMOTE requests; see `OperatorChoices.answer`."""
+        stored = self.store.current
+        responses = self.choices.answer(now, self.fitness)
+        if self.store.current is not stored:
+            self.fitness = self._judge.judge(now, self.fitness.context)
+        return responses
+
+    @property
+    def objection(self) -> str:
+        """Why replication keeps this host from leading, or ""."""
+        fitness = self.fitness
+        if not self.has_database:
+            # It would serve a read-only database.
+            is_odd = fitness.primary.host and self.exchange.heard and not fitness.context.is_holding
+            return _NO_KEY if is_odd and not self._core.is_witness(self._own) else ""
+        if fitness.unfit and self.exchange.reported_at is None:
+            return "the database has not been checked yet"
+        return f"the database {fitness.unfit.describe()}" if fitness.unfit else ""
+
+    @property
+    def own_refusal(self) -> Refusal | None:
+        """Why the local database must not be promoted, if so."""
+        unfit = self.fitness.unfit
+        return refuse_unfit(self._core.name(self._own), unfit) if unfit else None
 
     # --- the leader's record
 
     @property
-    def _has_claim(self) -> bool:
-        """Whether the open takeover record is this host's, and was opened with the current claim."""
+    def _is_nominated(self) -> bool:
+        """Whether the open takeover record is this host's, and was opened with the current nomination."""
         record = self.fitness.context.record
         is_own = not record.done and record.instance == self._own == self.store.current.host
         return self.has_database and is_own
@@ -146,7 +165,7 @@ class Promotions:
         context = self.fitness.context
         stored = self.store.current
         has_expired = self.choices.has_expired(now)
-        if context.is_holding and self._has_claim:
+        if context.is_holding and self._is_nominated:
             is_polled = context.report.state in (State.STARTING, State.RUNNING)
             return self._sampler.advance(now, self._core.term, context.record, is_polled=is_polled)
         if has_expired:
@@ -159,7 +178,7 @@ class Promotions:
 
     def _is_abandoned(self, now: Instant) -> bool:
         """Return True if no server has a database any more. Its frame would precede its acknowledgment."""
-        acks = map(self._core.last_ack, self.fitness.other_servers())
+        acks = map(self._core.last_ack, other_servers(self._core, self._own))
         return (
             not (self.has_database or self.exchange.heard)
             and self.store.exists
@@ -169,79 +188,26 @@ class Promotions:
 
     def before_close(self, now: Instant) -> None:
         """Store the final position, because this leader is about to close the latest takeover record."""
-        if self._has_claim:
+        if self._is_nominated:
             context = self.fitness.context
             has_failed = context.report.eligibility is Eligibility.INELIGIBLE or context.is_stranded
             # After another resource's failure, this host can still serve what the replicas lack.
             cause = context.report.cause
             may_lose = context.is_stranded or (has_failed and cause is not None and cause.subject == DATABASE)
-            self._sampler.finish(now, context.record, has_failed=has_failed, may_lose=may_lose)
+            self._sampler.finish(now, context.record, is_optional=has_failed, may_lose=may_lose)
 
-    # --- the gate
+    # --- the promotion check
 
-    def pass_gate(self, now: Instant) -> tuple[str, Instance]:
-        """Store this leader's claim if it may; the caller must then open its record at once.
-
-        Otherwise return why not, and the server that should lead instead, if any.
-        """
-        primary = self.fitness.primary
-        position = self.fitness.report.position
-        # No replica can be ahead of an orderly stop, but the last primary may have restarted since.
-        is_newest = primary.is_final and primary.host != self._own and rules.is_complete(primary, position)
-        arrived_at = self._arrive(now, must_ask=not is_newest)
-        if self.fitness.report.round < self._fresh.number or self.fitness.unfit:
-            return "checking the database's position", ""
-        if self.fitness.is_catching_up(now):
+    def try_to_nominate(self, now: Instant) -> PromotionState:
+        """Visit the promotion check. If this returns NOMINATED, the caller must open its record at once."""
+        state = self.check.visit(now, self.fitness)
+        if state is PromotionState.CATCHING_UP:
             self._urgent_until = now.plus(2 * _POLL_NS)
-            return "waiting for the database to receive the primary's last writes", ""
-        rivals = {} if is_newest else self._find_rivals()
-        is_late = now.reached(arrived_at.plus(ANSWER_NS))
-        rank = rules.rank_data(primary, self._own, position)
-        newer = [each for each in sorted(rivals, key=rivals.__getitem__, reverse=True) if rivals[each] > rank]
-        ready = [each for each in newer if self._core.why_no_transfer(now, each) is None]
-        is_answered = all(self.exchange.heard[each].answers == self.exchange.question for each in rivals)
-        if not is_late and not (is_answered and ready == newer):
-            return "comparing the databases' positions", ""
-        if ready and self._may_yield(now):
-            return f"{self._core.name(ready[0])} has newer data", ready[0]
-        core = self._core
-        promotion = re.sub("[^0-9A-Za-z]", "", core.configuration.cluster_id)[:12]
-        promotion += f"t{core.term}i{core.last_index + 1}"
-        if not self.store.write(now, rules.claim(primary, self._own, position, promotion)):
-            return "a leadership transfer is in progress", ""
-        self._sampler.begin(now, core.term)
-        self._cleared = core.last_index + 1
-        self.fitness.primary = self.store.current
-        self.fitness.context = self.fitness.context._replace(is_holding=True)
-        return "", ""
-
-    def _arrive(self, now: Instant, *, must_ask: bool) -> Instant:
-        """Ask for the positions that the gate needs, once. Return since when this leader has been there."""
-        term, index, arrived_at, visited_at = self._gate
-        record = self.fitness.context.record.index
-        if (term, index) != (self._core.term, record) or now.since(visited_at) > _FRESH_NS:
-            arrived_at = now
-            if must_ask:
-                self.exchange.ask(now, self._core.term)
-            if self._fresh.record != record or now.since(self._fresh.began) > _FRESH_NS:
-                self._fresh = _Round(record, self.exchange.begin_round(now), now)
-        self._gate = self._core.term, record, arrived_at, now
-        return arrived_at
-
-    def _find_rivals(self) -> dict[Instance, tuple[int, int]]:
-        """Return the `rank_data` of the other servers that are up and could take over."""
-        return {
-            each: rules.rank_data(self.fitness.primary, each, frame.report.position)
-            for each, frame in self.exchange.heard.items()
-            if self._transport.address_of(each)
-            and frame.is_willing
-            and not rules.why_unfit(self.fitness.primary, each, frame.report.position)
-        }
-
-    def _may_yield(self, now: Instant) -> bool:
-        if self._yield_by[0] != self._core.term:
-            self._yield_by = self._core.term, now.plus(_YIELD_NS)
-        return not now.reached(self._yield_by[1])
+        elif state is PromotionState.NOMINATED:
+            self._sampler.begin(now, self._core.term)
+            self._promotion_record = self._core.last_index + 1
+            self.fitness = self._judge.judge(now, self.fitness.context._replace(is_holding=True))
+        return state
 
     # --- switchovers
 
@@ -250,7 +216,7 @@ class Promotions:
         """Whether this leader's database is the primary, and stays so unless a switchover begins."""
         context = self.fitness.context
         return (
-            self._has_claim
+            self._is_nominated
             and self.fitness.report.record == context.record.index
             and context.report.state in (State.STARTING, State.RUNNING)
             and self._core.why_ineligible(self._own) is None
@@ -268,7 +234,7 @@ class Promotions:
             until = now.plus(_STRANDED_NS if is_stranded else CATCH_UP_NS)
             wait = CatchUp(self.exchange.ask(now, self._core.term), until)
         own = self.fitness.report
-        if wait.target is None and own.round >= wait.round and own.position.role is DatabaseRole.PRIMARY:
+        if wait.target is None and own.poll >= wait.poll and own.position.role is DatabaseRole.PRIMARY:
             wait = wait._replace(target=own.position)
         best = to or self._core.best_successor(now) or ""
         if self._has_reached(best, wait.target):
@@ -276,13 +242,13 @@ class Promotions:
         if not now.reached(wait.until):
             self._urgent_until = now.plus(2 * _POLL_NS) if wait.target else self._urgent_until
             return wait
-        for other in () if to else self.fitness.other_servers():
+        for other in () if to else other_servers(self._core, self._own):
             if self._has_reached(other, wait.target) and self._core.why_no_transfer(now, other) is None:
                 return other
         if is_stranded:
             return best
         if wait.target is None:
-            return self.fitness.refusal(self._own, UnfitReason.DOWN)
+            return refuse_unfit(self._core.name(self._own), UnfitReason.DOWN)
         return Refusal(RefusalReason.DATABASE_BEHIND, self._core.name(best), limit=CATCH_UP_NS)
 
     def _has_reached(self, instance: Instance, target: DataPosition | None) -> bool:
@@ -295,8 +261,8 @@ class Promotions:
     def explain(self, to: Instance | None) -> Refusal | None:
         """Return why the database of `to`, or else of some other server, keeps it from taking over."""
         for instance, frame in sorted(self.exchange.heard.items()):
-            if frame.unfit and frame.is_willing and to in (None, instance):
-                return self.fitness.refusal(instance, frame.unfit)
+            if frame.unfit and frame.is_host_eligible and to in (None, instance):
+                return refuse_unfit(self._core.name(instance), frame.unfit)
         return None
 
     # --- results
@@ -306,7 +272,7 @@ class Promotions:
         context = self.fitness.context
         primary = self.fitness.primary
         view = self._core.view()
-        is_serving = self.fitness.is_led_by_holder and (primary.host, primary.term) == (
+        is_serving = is_led_by_holder(self._core, context) and (primary.host, primary.term) == (
             view.leader,
             view.term,
         )
@@ -321,8 +287,8 @@ class Promotions:
             own = PositionFrame(
                 self.fitness.report,
                 self.fitness.unfit,
-                self._lag.measure(),
-                context.is_willing,
+                self._lag.measure(self.fitness),
+                context.is_host_eligible,
                 context.report.stopped_through,
                 is_urgent=is_urgent and context.is_holding,
             )
@@ -331,9 +297,11 @@ class Promotions:
         status = ReplicationStatus(
             ReplicationView(
                 self.store.current,
-                self._cleared if self._has_claim and context.record.index == self._cleared else 0,
+                self._promotion_record
+                if self._is_nominated and context.record.index == self._promotion_record
+                else 0,
                 self._reach.choose_address(primary.host, source) if source else "",
-                self.exchange.round,
+                self.exchange.poll,
                 is_awaited or (is_urgent and not context.is_holding),
             ),
             is_serving,
@@ -350,6 +318,6 @@ class Promotions:
             frame.unfit,
             frame.lag_ms,
             max(last[0].offset - position.offset, 0) if last else None,
-            frame.is_willing and not frame.unfit and position.role is DatabaseRole.REPLICA,
-            self.choices.offer(instance),
+            frame.is_host_eligible and not frame.unfit and position.role is DatabaseRole.REPLICA,
+            self.choices.offer(instance, self.fitness),
         )

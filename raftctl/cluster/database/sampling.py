@@ -28,7 +28,7 @@ def _without_ages(primary: PrimaryRecord) -> PrimaryRecord:
 
 
 class PrimarySampler:
-    """Call only within a tick, and only on an up-to-date leader whose claim is the current one."""
+    """Call only within a tick, and only on an up-to-date leader whose nomination is the current one."""
 
     def __init__(self, store: PrimaryStore, exchange: PositionExchange, max_lag_ns: int) -> None:
         self._store = store
@@ -39,7 +39,7 @@ class PrimarySampler:
         self._refused_at: Instant | None = None  # since when no sample could be stored
 
     def begin(self, now: Instant, term: int) -> None:
-        """Note that this host has just claimed the role in `term`."""
+        """Note that this host has just been nominated in `term`."""
         self._term = term
         self._covered_at = now
         self._refused_at = None
@@ -76,7 +76,7 @@ class PrimarySampler:
             primary = primary._replace(samples=(), forks=(), inherited=())
         age_ms = now.since(self._covered_at) // MILLISECOND if self._covered_at else self._max_lag_ms
         primary = age_samples(add_sample(primary, position, age_ms), 0, self._max_lag_ms)
-        return primary._replace(is_unwatched=False, is_final=False)
+        return primary._replace(may_have_gaps=False, is_final=False)
 
     def _publish(self, now: Instant, primary: PrimaryRecord) -> Instant | None:
         store = self._store
@@ -97,19 +97,19 @@ class PrimarySampler:
     def _give_up(self, now: Instant) -> None:
         """Store that the samples may have a gap."""
         stored = self._store.current
-        if not (stored.is_unwatched or stored.is_final):
-            self._store.write(now, stored._replace(is_unwatched=True))
+        if not (stored.may_have_gaps or stored.is_final):
+            self._store.write(now, stored._replace(may_have_gaps=True))
 
-    def finish(self, now: Instant, record: Record, *, has_failed: bool, may_lose: bool) -> None:
+    def finish(self, now: Instant, record: Record, *, is_optional: bool, may_lose: bool) -> None:
         """Store the final position under `record`, which is about to be closed.
 
-        `has_failed`: a successor may do without that position if it is unreadable. `may_lose`: even if not.
+        `is_optional`: a successor may do without that position if it is unreadable. `may_lose`: even if not.
         """
         report = self._exchange.report
         if report.record != record.index:
             stored = self._store.current
-            # A switchover has interrupted `promote`, so a successor needs the position of the claim.
-            if not (has_failed or stored.term) and len(stored.samples) > 1:
+            # A switchover has interrupted `promote`, so a successor needs the position of the nomination.
+            if not (is_optional or stored.term) and len(stored.samples) > 1:
                 self._store.write(now, stored._replace(samples=stored.samples[-1:]))
             return
         if report.is_final and report.position.is_known:
@@ -118,5 +118,5 @@ class PrimarySampler:
             if is_complete(primary, report.position):
                 self._store.write(now, primary._replace(is_final=True, has_failed=may_lose))
                 return
-        if not has_failed:
+        if not is_optional:
             self._give_up(now)

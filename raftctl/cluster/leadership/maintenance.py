@@ -197,7 +197,7 @@ class Pauses(NodeRequestHandler):
         if wanted.is_on:
             return has_settled and not elsewhere
         if elsewhere:
-            # The active host must lead again first. A witness is never promoted, so its resources move.
+            # The active host must lead again first. A witness never takes over, so its resources move.
             return self._core.is_witness(elsewhere)
         # Do not resume while this node is stopping. It stops under the pause, so its resources keep running,
         # and the next leader would have to wait for this host.

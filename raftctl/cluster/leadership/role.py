@@ -11,10 +11,11 @@ from typing import Callable
 
 from raftctl.cluster.database.fitness import PromotionContext
 from raftctl.cluster.database.promotion import Promotions
+from raftctl.cluster.database.promotion_check import PromotionState
 from raftctl.cluster.leadership.follower_runs import SharedFollowerRuns
 from raftctl.cluster.leadership.maintenance import PauseContext, Pauses
 from raftctl.cluster.leadership.switchover import Switchovers
-from raftctl.cluster.leadership.takeover import BEFORE_GATE, NO_RECORD, LeaderView, Takeover, TakeoverPlan
+from raftctl.cluster.leadership.takeover import NO_RECORD, LeaderView, Takeover, TakeoverPlan
 from raftctl.cluster.peers.reach import Reach
 from raftctl.cluster.store.applier import Applier
 from raftctl.cluster.store.requests import (
@@ -43,8 +44,8 @@ from raftctl.util.refusals import Refusal, RefusalReason
 RESIGN_NS = 2_000_000_000
 # How often a leader with a health problem looks for a healthier successor.
 _SUCCESSOR_POLL_NS = 250_000_000
-# How often a leader at the gate of `promotion.py` checks its deadlines.
-_GATE_POLL_NS = 50_000_000
+# How often a leader visits the promotion check, which has deadlines.
+_PROMOTION_POLL_NS = 50_000_000
 # The minimum interval between health-based switchovers, in case one is aborted.
 _SWITCHOVER_RETRY_NS = 2_000_000_000
 # How long the only host with a running copy waits to be made the first leader. Its checks must pass first.
@@ -221,7 +222,7 @@ class LeaderRole:
     def _update_eligibility(self, now: Instant) -> Instant | None:
         """Tell the core whether this host may lead. Return when to call again, or None."""
         rating = self._rate()
-        if rating.may_lead and (objection := self._promotions.fitness.objection):
+        if rating.may_lead and (objection := self._promotions.objection):
             rating = EligibilityChanged(False, objection, _PENALTIES[Eligibility.INELIGIBLE])
         if self._core.role != LEADER and self._reach.is_distrusted(now):
             # This also restarts the preempt delay. A leader moves only on the controller's verdict (P5.8).
@@ -312,18 +313,18 @@ class LeaderRole:
         self._awaits_leadership = False
         if self._record.index or report is None:
             return None
-        copies = self._takeover.find_copies(now)
+        duplicates = self._takeover.find_duplicates(now)
         if report.emergency.resources:
             leader = core.view().leader
             if leader is None or leader == self._own or core.why_ineligible(leader):
                 self._yield_at = None
                 return None
             self._yield_at = self._yield_at or now.plus(_HANDOVER_NS)
-            self._awaits_leadership = leader not in copies and not now.reached(self._yield_at)
+            self._awaits_leadership = leader not in duplicates and not now.reached(self._yield_at)
             return now.plus(_SUCCESSOR_POLL_NS) if self._awaits_leadership else None
-        if core.role != LEADER or not copies or not self._is_current or self._switchovers.is_busy:
+        if core.role != LEADER or not duplicates or not self._is_current or self._switchovers.is_busy:
             return None
-        ready = [each for each in copies if core.why_no_transfer(now, each) is None]
+        ready = [each for each in duplicates if core.why_no_transfer(now, each) is None]
         if ready and (self._switchover_at is None or now.reached(self._switchover_at)):
             self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
             self._switchovers.request(0, ready[0], f"{self._name(ready[0])} already runs the services", None)
@@ -375,9 +376,7 @@ class LeaderRole:
         """Why this leader's resources will not start, if that is certain."""
         failure = self.failure
         return (
-            Refusal(RefusalReason.START_FAILED, detail=failure)
-            if failure
-            else self._promotions.fitness.own_refusal
+            Refusal(RefusalReason.START_FAILED, detail=failure) if failure else self._promotions.own_refusal
         )
 
     def _advance_promotions(self, now: Instant) -> Instant | None:
@@ -396,24 +395,26 @@ class LeaderRole:
             self.is_paused,
             is_holding=self._takeover.is_holding(self._record, leadership if is_leader else None),
             is_authoritative=is_leader and self._is_authoritative(now),
-            is_willing=self._rate().may_lead and not (core.is_stopping(self._own) or is_stranded),
+            is_host_eligible=self._rate().may_lead and not (core.is_stopping(self._own) or is_stranded),
             is_stranded=is_stranded,
         )
         due = self._promotions.advance(now, context)
-        for token, response in self._promotions.choices.answer(now):
+        for token, response in self._promotions.answer_choices(now):
             self._respond(token, response)
         return due
 
-    def _pass_gate(self, now: Instant, plan: TakeoverPlan, leadership: LeaderView) -> TakeoverPlan:
+    def _check_promotion(self, now: Instant, plan: TakeoverPlan, leadership: LeaderView) -> TakeoverPlan:
         """Return the plan that opens this leader's record, if its database may be promoted."""
-        blocker, newer = self._promotions.pass_gate(now)
-        if not blocker:
-            return self._takeover.decide(now, self._record, leadership._replace(must_claim=False))
-        if newer and not self._switchovers.is_busy:
-            self._switchovers.request(0, newer, blocker, None)
+        state = self._promotions.try_to_nominate(now)
+        if state is PromotionState.NOMINATED:
+            return self._takeover.decide(now, self._record, leadership._replace(needs_nomination=False))
+        check = self._promotions.check
+        blocker = check.describe_wait()
+        if state is PromotionState.YIELDING and not self._switchovers.is_busy:
+            self._switchovers.request(0, check.newer, blocker, None)
             # This leader could supersede the record, so its successor need not wait or fence again.
             plan = plan._replace(propose=None if self._record.done else encode_done(self._record.index))
-        return plan._replace(blocker=blocker, due=now.plus(_GATE_POLL_NS))
+        return plan._replace(blocker=blocker, due=now.plus(_PROMOTION_POLL_NS))
 
     def _advance_follower_runs(self, now: Instant) -> None:
         report = self._takeover.local_report
@@ -502,7 +503,7 @@ class LeaderRole:
     def advance(self, now: Instant, *, stops: bool, yield_reason: str = "") -> Instant | None:
         """Advance takeover, switchover and resignation. Return when to call again, or None.
 
-        `stops`: this node is shutting down. `yield_reason`: why it must not be promoted, or "".
+        `stops`: this node is shutting down. `yield_reason`: why it must not take over, or "".
         """
         if self._confirmations.queue:
             self._check_confirmations(now)
@@ -551,9 +552,9 @@ class LeaderRole:
                 self._promotions.has_database,
             )
         plan = self._takeover.decide(now, self._record, leadership)
-        is_long = is_ready and plan.blocker != BEFORE_GATE
-        if leadership and plan.is_at_gate:
-            plan = self._pass_gate(now, plan, leadership)
+        is_long = is_ready and not plan.awaits_nomination
+        if leadership and plan.is_at_promotion_check:
+            plan = self._check_promotion(now, plan, leadership)
         self.index = plan.record
         silent = self._host_of(self._record) if plan.fence else None
         member = self._core.configuration.find(plan.emergency)

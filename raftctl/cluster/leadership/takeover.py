@@ -1,4 +1,4 @@
-"""Takeover: a new leader waits for the previous host's resources to stop before it is promoted (P6).
+"""Takeover: a new leader waits for the previous host's resources to stop before it takes over (P6).
 
 Pure. The latest takeover record (`kv/takeover_record.py`) names the host whose resources may be running.
 `Takeover` waits for that host, and decides which record to propose and under which record the local resources
@@ -75,8 +75,6 @@ STALL_GRACE_NS = 700_000_000
 FENCE_MARGIN_NS = 2_000_000_000
 # A placeholder for the latest record in a cluster that has never started any resources.
 NO_RECORD = Record(0, 0, "", 0, 0, done=True)
-# The blocker of a leader with a database, between its wait and its claim.
-BEFORE_GATE = "the database has yet to be chosen"
 
 
 class TakeoverState(enum.Enum):
@@ -157,11 +155,11 @@ class LeaderView(NamedTuple):
     """This node's state as Raft leader.
 
     `since`: when it was elected. `is_ready`: its no-op is applied. `can_serve`: it holds the lease and is
-    not stopping. `yield_reason`: why it declines promotion, or "". `pause`: the last pause or resume applied.
-    `silence_ns`: how long the host of the latest record is known to have been silent before the election.
-    `unheard`: before the first record, a server that has not acknowledged this leader, or "".
+    not stopping. `yield_reason`: why it declines to take over, or "". `pause`: the last pause or resume
+    applied. `silence_ns`: how long the host of the latest record is known to have been silent before the
+    election. `unheard`: before the first record, a server that has not acknowledged this leader, or "".
     `fence_timeout_ns`: the timeout of the fence script, or 0 if there is none that can run against that host.
-    `must_claim`: it has a database, and may open a record only at the gate of `promotion.py`.
+    `needs_nomination`: it has a database, and may open a record only after the promotion check.
     """
 
     term: int
@@ -173,7 +171,7 @@ class LeaderView(NamedTuple):
     silence_ns: int = 0
     unheard: Instance = ""
     fence_timeout_ns: int = 0
-    must_claim: bool = False
+    needs_nomination: bool = False
 
     @property
     def is_active(self) -> bool:
@@ -189,7 +187,7 @@ class LeaderView(NamedTuple):
 class TakeoverPlan(NamedTuple):
     """The result of `Takeover.decide`. For the record indexes, 0 means none."""
 
-    blocker: str = ""  # why promotion is blocked
+    blocker: str = ""  # why it may not take over
     until: Instant | None = None  # when that wait ends at the latest, if known
     record: int = 0  # the open record under which this host may run resources
     propose: bytes | None = None  # the body of a TAKEOVER entry to propose
@@ -200,7 +198,11 @@ class TakeoverPlan(NamedTuple):
     notice: Notice = Notice.STOPPED
     probe: int = 0  # the open record whose VIPs should be probed for
     emergency: Instance = ""  # the host whose emergency start is waited for
-    is_at_gate: bool = False  # only `LeaderView.must_claim` keeps this leader from opening a record
+    awaits_nomination: bool = False  # the wait is over, but this leader's database has not been nominated
+    is_at_promotion_check: bool = False  # and nothing else keeps it from opening a record
+
+
+_BEFORE_NOMINATION = TakeoverPlan("the database has yet to be chosen", awaits_nomination=True)
 
 
 class _ProposalKey(NamedTuple):
@@ -420,7 +422,7 @@ class Takeover:
         return TakeoverPlan("waiting for its first log entry to be applied")
 
     def _wait(self, now: Instant, record: Record, leadership: LeaderView) -> TakeoverPlan | TakeoverTrigger:
-        """WAITING: block promotion until the previous resources count as stopped, and fence if necessary."""
+        """WAITING: hold back until the previous resources count as stopped, and fence if necessary."""
         self._observe_stall(now)
         time_to_stop = self._time_to_stop(now, record, leadership)
         fence = self._to_fence(now, record, leadership, is_late=not time_to_stop)
@@ -448,15 +450,15 @@ class Takeover:
         """CLEARED: commit the result of a stop, then obtain a record, then run the resources under it."""
         stop_entry = self._stop_entry(record)
         if stop_entry or not leadership.is_active:
-            # With a database, only a host that has passed the gate is LEADER.
-            is_early = leadership.must_claim and leadership.is_active
-            blocker = BEFORE_GATE if is_early else leadership.yield_reason
-            return TakeoverPlan(blocker, propose=self._once(leadership, record, stop_entry))
+            # With a database, only a host that has passed the promotion check is LEADER.
+            is_early = leadership.needs_nomination and leadership.is_active
+            plan = _BEFORE_NOMINATION if is_early else TakeoverPlan(leadership.yield_reason)
+            return plan._replace(propose=self._once(leadership, record, stop_entry))
         if not self.is_own(record):
             entry = self._replace_entry(record, leadership.pause)
             is_open = entry is not None and entry[0] == takeover_record.OPEN
-            if leadership.must_claim and is_open and not self.is_opening(record, leadership):
-                return TakeoverPlan(BEFORE_GATE, is_at_gate=True)
+            if leadership.needs_nomination and is_open and not self.is_opening(record, leadership):
+                return _BEFORE_NOMINATION._replace(is_at_promotion_check=True)
             return TakeoverPlan(propose=self._once(leadership, record, entry))
         self._authorized = record.index
         # The extension goes first. Once the record is managed again, h2 trusts its limits (P6.10).
@@ -678,7 +680,7 @@ class Takeover:
             end = delay_end
         elif self.is_own(record) and self.local_report and not self.local_report.idle:
             # This host is still stopping what its previous run left behind. If the delay ended the wait, it
-            # would be promoted in the middle of that stop.
+            # would take over in the middle of that stop.
             end = limit
         elif remote and remote.record == record.index:
             # h1's stop is outlasting the delay, and h2 would start beside it (P6.3). The notice expires, so
@@ -736,7 +738,7 @@ class Takeover:
             return []
         return [Hold(HoldReason.UNHEARD, leadership.unheard, until)]
 
-    def find_copies(self, now: Instant) -> list[Instance]:
+    def find_duplicates(self, now: Instant) -> list[Instance]:
         """Return the other hosts that report running resources."""
         return [each for each, remote in self._remote.items() if not now.reached(remote.until)]
 

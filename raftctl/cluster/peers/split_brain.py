@@ -8,7 +8,7 @@ hello that comes with the refusal.
 
 Rule (P6.6): *a cluster that leads continues; a cluster that is starting probes the listed hosts first.* A
 cluster is starting if its nodes have just started, or have been leaderless for a long time. Its leader dials
-each listed host and waits up to `PROBE_NS` for a response. It is not promoted until then, or while one of
+each listed host and waits up to `PROBE_NS` for a response. It does not take over until then, or while one of
 those hosts belongs to another cluster that leads or would lead. Only an operator can decide which data to
 keep. So if two clusters start together, neither leads, and a cluster that leads is never stopped. A blocked
 cluster may have outdated data, so it also refuses writes and linearizable reads (`conflict`).
@@ -125,7 +125,7 @@ class OtherClusters:
         self._others[address] = OtherCluster(address, hello.cluster_id, state, hello.key_count, now, since)
 
     def check(self, now: Instant, view: View, record: Record | None) -> str:
-        """Return why the leader of `view` must not be promoted yet, or "".
+        """Return why the leader of `view` must not take over yet, or "".
 
         `record` is the latest takeover record that this node has applied.
         """

@@ -1,5 +1,6 @@
 """The decisions about a replicated database (P10).
 
 - `rules`: which data may be promoted, and which must be saved
+- `following`: whether a standby must save its data, and may then replace it
 - `scheduler`: which verb of the agent runs next on this host
 """

@@ -8,11 +8,11 @@ One `PrimaryRecord` in the store names the last primary, and lists its positions
 of its link. Three things stay true:
 
 - The first sample covers every write that was `maxLag` old when the record was stored. A replica that lacks
-  it is unfit. If the samples may have gaps, the record `is_unwatched`, and every replica is unfit.
+  it is unfit. If the samples may have gaps, the record `may_have_gaps`, and every replica is unfit.
 - After an orderly stop, the last sample covers all writes, and the record `is_final`. A successor needs it.
 - The primary has whatever `contains` says it has. Any other data is saved before its host follows.
 
-The order of the steps keeps them true. A leader first stores its `claim`, and only then opens the takeover
+The order of the steps keeps them true. A leader first stores its nomination, and only then opens the takeover
 record under which it is promoted. It publishes the new history before any replica follows it. It stores the
 final position before it closes the takeover record. `cluster/database/promotion.py` takes these steps.
 """
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import enum
 import re
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 # In place of a history: the database has data but has forgotten its position, or it has no data.
 UNKNOWN = "unknown"
@@ -67,9 +67,9 @@ class PrimaryRecord(NamedTuple):
     """The value of `REPLICATION_KEY`. The defaults mean that there has been no primary."""
 
     host: str = ""
-    """The instance of the last host that claimed the role."""
+    """The instance of the last host that was nominated."""
     promotion: str = ""
-    """Letters and digits that identify that claim, in this cluster and any other."""
+    """Letters and digits that identify that nomination, in this cluster and any other."""
     term: int = 0
     """The last term in which `host` served; 0 until it has published its history."""
     samples: tuple[DataSample, ...] = ()
@@ -78,12 +78,12 @@ class PrimaryRecord(NamedTuple):
     """The earlier histories, oldest first, each with the last offset that the current one contains."""
     inherited: tuple[str, ...] = ()
     """The earlier promotions of which this one has every write."""
-    claimed: str = ""
-    """The history, UNKNOWN or EMPTY of the database when `host` claimed the role."""
+    nominated: Annotated[str, "claimed"] = ""
+    """The history, UNKNOWN or EMPTY of the database when `host` was nominated."""
     is_final: bool = False
     has_failed: bool = False
     """The database or its network has failed. A successor needs the final position only while it advances."""
-    is_unwatched: bool = False
+    may_have_gaps: Annotated[bool, "isUnwatched"] = False
     chosen: str = ""
     """The instance that an operator wants promoted, for as long as its history is `chosen_history`."""
     chosen_history: str = ""
@@ -101,15 +101,15 @@ class DatabaseReport(NamedTuple):
     """What the supervisor tells its node after each `position`, and whenever another field changes."""
 
     position: DataPosition = DataPosition()
-    round: int = 0
-    """`ReplicationView.round` when that `position` began."""
+    poll: Annotated[int, "round"] = 0
+    """`ReplicationView.poll` when that `position` began."""
     record: int = 0
     """The takeover record under which `promote` last succeeded. `position` was taken after that."""
     is_final: bool = False
     """`position` was taken after the `demote` that ended `record`, and no `follow` has run since."""
     follows: str = ""
     """The last promotion that this host has followed, or has been promoted under. It survives a reboot."""
-    is_marked: bool = False
+    was_emergency_primary: Annotated[bool, "isMarked"] = False
     """An emergency start has promoted this database, and since then no host has served under a record."""
     activity: DatabaseActivity = DatabaseActivity.NONE
     since: float = 0.0
@@ -130,7 +130,7 @@ class ReplicationView(NamedTuple):
     """The takeover record under which this host may run `promote`, or 0."""
     source: str = ""
     """Where to reach the member to follow, while that one serves and there is no pause; otherwise ""."""
-    round: int = 0
+    poll: Annotated[int, "round"] = 0
     """When this changes, run `position` now."""
     is_urgent: bool = False
     """A switchover or takeover waits for this database to catch up, so poll it quickly."""
@@ -240,15 +240,15 @@ def must_save(primary: PrimaryRecord, position: DataPosition, follows: str) -> b
 # --- who may be promoted
 
 
-def is_heir(primary: PrimaryRecord, host: str, report: DatabaseReport) -> bool:
+def succeeds_by_emergency(primary: PrimaryRecord, host: str, report: DatabaseReport) -> bool:
     """Return True if an emergency start has made `host` the primary, and no promotion has overtaken it."""
     is_next = primary.host in ("", host) or report.follows == primary.promotion
-    return report.is_marked and is_next and report.position.history != EMPTY
+    return report.was_emergency_primary and is_next and report.position.history != EMPTY
 
 
 def inherit(primary: PrimaryRecord, heir: str) -> PrimaryRecord:
     """Return the record in which `heir` is the last primary, with writes that no sample covers."""
-    return primary._replace(host=heir, term=0, claimed="", is_final=False, is_unwatched=True)
+    return primary._replace(host=heir, term=0, nominated="", is_final=False, may_have_gaps=True)
 
 
 def _is_continuation(primary: PrimaryRecord, host: str, position: DataPosition) -> bool:
@@ -256,7 +256,7 @@ def _is_continuation(primary: PrimaryRecord, host: str, position: DataPosition) 
     if host != primary.host:
         return False
     if position.history == EMPTY:
-        return primary.claimed == EMPTY and not primary.term
+        return primary.nominated == EMPTY and not primary.term
     return not position.is_known or not (primary.term or contains(primary, position))
 
 
@@ -279,7 +279,7 @@ def why_unfit(primary: PrimaryRecord, host: str, position: DataPosition) -> Unfi
         return UnfitReason.LAGGING
     if primary.is_final:
         return None if primary.has_failed or is_complete(primary, position) else UnfitReason.INCOMPLETE
-    return UnfitReason.UNWATCHED if primary.is_unwatched and host != primary.host else None
+    return UnfitReason.UNWATCHED if primary.may_have_gaps and host != primary.host else None
 
 
 def may_be_first(position: DataPosition, others: list[DataPosition]) -> bool:
@@ -305,9 +305,9 @@ def rank_data(primary: PrimaryRecord, host: str, position: DataPosition) -> tupl
 # --- changing the record
 
 
-def claim(primary: PrimaryRecord, host: str, position: DataPosition, promotion: str) -> PrimaryRecord:
+def nominate(primary: PrimaryRecord, host: str, position: DataPosition, promotion: str) -> PrimaryRecord:
     """Return the record for a promotion of `host`. Whatever it lacks is no longer part of the history."""
-    fresh = PrimaryRecord(host, promotion, claimed=position.history)
+    fresh = PrimaryRecord(host, promotion, nominated=position.history)
     has_restarted = host == primary.host and position.history == UNKNOWN
     if primary.is_final and (has_restarted or is_complete(primary, position)):
         last = primary.samples[-1] if has_restarted else DataSample(position.history, position.offset)

@@ -2,7 +2,8 @@
 
 The node decides who is promoted and whom to follow (`rules.py`). What must stay true here:
 
-- `promote` runs only under the claim of the record that the controller starts under, and under the lease.
+- `promote` runs only under the nomination of the record that the controller starts under, and under the
+  lease.
 - `LocalData` is durable before `promote`, `save` or `follow` changes what it describes.
 - `follow` runs only if the primary has all local data, or that data is saved. It never outlasts the promotion
   for which that was decided.
@@ -18,6 +19,7 @@ from typing import NamedTuple, Union
 
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.database import rules
+from raftctl.failover.database.following import FollowStep, LocalData, choose_step, prepare_step
 from raftctl.failover.database.rules import (
     DatabaseActivity,
     DatabaseReport,
@@ -26,8 +28,8 @@ from raftctl.failover.database.rules import (
     ReplicationView,
 )
 from raftctl.failover.health import backoff_ns
-from raftctl.failover.model import DATABASE, Call, Completed, Duty, Fault, Now
-from raftctl.util.errors import not_none
+from raftctl.failover.model import DATABASE, AgentMode, Call, Completed, Fault, Now
+from raftctl.util.errors import not_none, require
 from raftctl.util.quantities import MILLISECOND, SECOND
 
 POSITION_TIMEOUT_NS = 5 * SECOND
@@ -58,27 +60,6 @@ class Verb(enum.Enum):
 _ACTIVITIES = {Verb.SAVE: DatabaseActivity.SAVING, Verb.FOLLOW: DatabaseActivity.FOLLOWING}
 
 
-class LocalData(NamedTuple):
-    """What a host knows about its database's data. It is a file, and the defaults make the host save."""
-
-    follows: str = ""
-    """The promotion that has all local writes, unless `is_diverged`."""
-    is_diverged: bool = False
-    """It must be saved wherever it stands: it was a primary outside a takeover record, or `save` was due."""
-    is_marked: bool = False
-    """See `DatabaseReport`."""
-    saved_for: str = ""
-    """The promotion for which `follow` may discard the data, until it has succeeded."""
-    saved_at: DataPosition = DataPosition()
-    """The position of the latest copy. A database can stay there for a while after `follow`."""
-    is_copying: bool = False
-    """`save` or `follow` has begun and not succeeded, which can leave the database stopped."""
-    copies: tuple[str, ...] = ()
-
-    def after_emergency(self) -> LocalData:
-        return LocalData(self.follows, is_diverged=True, is_marked=True, copies=self.copies)
-
-
 class VerbRun(NamedTuple):
     """Run `verb`. `promote` waits at its gate for `VerbControl.PROCEED`. `source` is a member's address."""
 
@@ -104,11 +85,61 @@ VerbAction = Union[VerbRun, VerbControl, LocalData]
 
 class DatabasePhase(enum.Enum):
     STANDBY = enum.auto()
+    """The controller has no use for the database. It is polled, and as far as the `AgentMode` allows, a stray
+    primary is demoted and a replica is kept following (`following.py`)."""
+
     PROMOTING = enum.auto()
-    PROMOTED = enum.auto()  # `position` has yet to confirm it
+    """The controller starts the database. Any other verb is ended first. `promote` then waits at its gate
+    until the journal and `LocalData` are durable, and proceeds only under the lease."""
+
+    PROMOTED = enum.auto()
+    """`promote` has succeeded. The start is complete once a position says that the database is a primary; the
+    verb's own last line can be that position."""
+
     PRIMARY = enum.auto()
+    """The database serves under a takeover record, and is only polled. If it exits, stops answering or turns
+    into a replica, that is reported as a `Fault`, and the controller decides about a stop."""
+
     DEMOTING = enum.auto()
-    DEMOTED = enum.auto()  # likewise
+    """The controller stops the database. A planned `demote` may take its time, but only under the lease.
+    When that ends, it is killed, and an unplanned one follows."""
+
+    DEMOTED = enum.auto()
+    """`demote` has succeeded. The stop is complete once a position says that the database is no primary, and
+    that is the final position of its record."""
+
+
+class DatabaseTrigger(enum.Enum):
+    START = enum.auto()
+    STOP = enum.auto()
+    KEEP = enum.auto()  # a pause has begun, or has been found in the journal
+    SUCCEED = enum.auto()
+    CONFIRM = enum.auto()
+    FAIL = enum.auto()
+
+
+TRANSITIONS = {
+    # The controller orders its calls, and each replaces the previous one.
+    **{(phase, DatabaseTrigger.START): DatabasePhase.PROMOTING for phase in DatabasePhase},
+    **{(phase, DatabaseTrigger.STOP): DatabasePhase.DEMOTING for phase in DatabasePhase},
+    **{(phase, DatabaseTrigger.KEEP): DatabasePhase.PRIMARY for phase in DatabasePhase},
+    (DatabasePhase.PROMOTING, DatabaseTrigger.SUCCEED): DatabasePhase.PROMOTED,
+    (DatabasePhase.PROMOTING, DatabaseTrigger.FAIL): DatabasePhase.STANDBY,
+    (DatabasePhase.PROMOTED, DatabaseTrigger.CONFIRM): DatabasePhase.PRIMARY,
+    (DatabasePhase.PROMOTED, DatabaseTrigger.FAIL): DatabasePhase.STANDBY,
+    (DatabasePhase.DEMOTING, DatabaseTrigger.SUCCEED): DatabasePhase.DEMOTED,
+    (DatabasePhase.DEMOTING, DatabaseTrigger.FAIL): DatabasePhase.STANDBY,
+    (DatabasePhase.DEMOTED, DatabaseTrigger.CONFIRM): DatabasePhase.STANDBY,
+    (DatabasePhase.DEMOTED, DatabaseTrigger.FAIL): DatabasePhase.STANDBY,
+}
+
+
+class _Attachment(NamedTuple):
+    """What the last successful `follow` was for, and the database's process at that time."""
+
+    promotion: str = ""
+    source: str = ""
+    pid: int = 0
 
 
 class VerbScheduler:
@@ -120,7 +151,7 @@ class VerbScheduler:
 
     def __init__(self) -> None:
         self.phase = DatabasePhase.STANDBY
-        self.duty = Duty.SUSPENDED
+        self.mode = AgentMode.SUSPENDED
         self.data: LocalData | None = None
         self.running: VerbRun | None = None
         self.events: collections.deque[Completed | Fault] = collections.deque()
@@ -133,10 +164,10 @@ class VerbScheduler:
         self._promotion = ""
         self._durable: LocalData | None = None
         self._writing: LocalData | None = None
-        self._round = 0  # when the running verb began
-        self._is_cleared = self._is_gated = self._is_interrupted = self._has_failed = False
+        self._poll_number = 0  # when the running verb began
+        self._is_journaled = self._is_gated = self._is_interrupted = self._has_failed = False
         self._has_exited = False  # since `position` last answered
-        self._followed = ("", "", 0)  # the promotion, the source and the PID at the last successful `follow`
+        self._followed = _Attachment()
         self._misses = self._failures = self._strays = 0
         self._poll_at_ns = self._retry_at_ns = self._repeat_at_ns = self._demote_at_ns = self._write_at_ns = 0
         self._error = self._poll_error = self._write_error = ""
@@ -146,7 +177,7 @@ class VerbScheduler:
         data = self.data or LocalData()
         return self._report._replace(
             follows=data.follows,
-            is_marked=data.is_marked,
+            was_emergency_primary=data.was_emergency_primary,
             error=self._write_error or self._error or self._poll_error,
             saved=data.copies,
         )
@@ -185,14 +216,14 @@ class VerbScheduler:
         self._view = view
         if (view.source, view.primary.promotion) != (before.source, before.primary.promotion):
             self._poll_at_ns = self._retry_at_ns = self._failures = 0
-        if view.round != before.round or view.is_urgent > before.is_urgent:
+        if view.poll != before.poll or view.is_urgent > before.is_urgent:
             self._poll_at_ns = 0
 
     def on_node_exit(self) -> None:
-        """The next node counts its rounds anew."""
+        """The next node counts its polls anew."""
         self.on_view(ReplicationView(self._view.primary))
-        self._round = 0
-        self._report = self._report._replace(round=0)
+        self._poll_number = 0
+        self._report = self._report._replace(poll=0)
 
     def on_exit(self) -> None:
         """The process `pid` has exited."""
@@ -206,28 +237,28 @@ class VerbScheduler:
 
     def start(self, call: Call) -> None:
         self._call = call
+        self._transition(DatabaseTrigger.START)
         if self.data is None or not 0 < self._view.record == call.record:
             self._complete(_NOT_CHOSEN)
             return
-        if self._has_exited or self._view.primary.claimed not in ("", self._report.position.history):
-            self._complete(_RESTARTED)  # it may have less data than the claim says
+        if self._has_exited or self._view.primary.nominated not in ("", self._report.position.history):
+            self._complete(_RESTARTED)  # it may have less data than the nomination says
             return
-        self.phase = DatabasePhase.PROMOTING
         self._promotion = self._view.primary.promotion
-        self._is_cleared = self._has_failed = False
+        self._is_journaled = self._has_failed = False
         self.data = self.data._replace(follows=self._promotion, saved_for="", is_copying=False)
 
     def proceed(self) -> None:
         """The journal has the process group of `promote`."""
-        self._is_cleared = True
+        self._is_journaled = True
 
     def stop(self, call: Call) -> None:
         self._call = call
-        self.phase = DatabasePhase.DEMOTING
+        self._transition(DatabaseTrigger.STOP)
 
     def keep(self, call: Call) -> None:
         """The database is detached or adopted as the primary of `call.record`."""
-        self.phase = DatabasePhase.PRIMARY
+        self._transition(DatabaseTrigger.KEEP)
         self._report = self._report._replace(record=call.record, is_final=False)
 
     def on_end(self, now: Now, error: str, line: str) -> None:
@@ -261,7 +292,7 @@ class VerbScheduler:
                 Cause(Reason.RESOURCE_FAILED if is_start else Reason.STOP_FAILED, DATABASE, error, line)
             )
             return
-        self.phase = DatabasePhase.PROMOTED if is_start else DatabasePhase.DEMOTED
+        self._transition(DatabaseTrigger.SUCCEED)
         position, pid = rules.parse_position(line)
         # A database that has crashed has no final position that is worth a successor's wait.
         if position.role is not DatabaseRole.DOWN or self._has_failed:
@@ -280,7 +311,7 @@ class VerbScheduler:
             self.data = LocalData(saved_for=run.promotion, saved_at=saved_at, is_copying=True, copies=copies)
         else:
             self.data = data._replace(follows=run.promotion, saved_for="", is_copying=False)
-            self._followed = (run.promotion, run.source, self.pid)
+            self._followed = _Attachment(run.promotion, run.source, self.pid)
             self._failures = 0
             self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS
 
@@ -290,7 +321,7 @@ class VerbScheduler:
         if position.is_known and position.history != self._report.position.history:
             # A primary can begin a new history by itself, and its replica may show it before the record does.
             self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS
-        self._report = self._report._replace(position=position, round=self._round)
+        self._report = self._report._replace(position=position, poll=self._poll_number)
         self.has_news = True
         self._misses = self._misses + 1 if is_down else 0
         self.pid = self.pid if is_down else pid
@@ -311,10 +342,10 @@ class VerbScheduler:
                 self._fail("does not answer" if is_down else "is no longer a primary")
         elif not is_primary:
             self._strays = self._demote_at_ns = 0
-        elif self.data and self.duty is not Duty.HELD:
+        elif self.data and self.mode is not AgentMode.HELD:
             self._report = self._report._replace(is_final=False)
-            is_marked = self.data.is_marked or self.duty is Duty.EMERGENCY
-            self.data = self.data.after_emergency()._replace(is_marked=is_marked)
+            was_emergency_primary = self.data.was_emergency_primary or self.mode is AgentMode.EMERGENCY
+            self.data = self.data.after_emergency()._replace(was_emergency_primary=was_emergency_primary)
 
     def _confirm_promotion(self, is_primary: bool) -> None:
         if not is_primary:
@@ -323,14 +354,18 @@ class VerbScheduler:
             )
             return
         self.data = LocalData(self._promotion, copies=not_none(self.data).copies)
+        self._report = self._report._replace(record=not_none(self._call).record, is_final=False)
         self._complete(None)
-        self.keep(not_none(self._call))
 
     def _complete(self, error: Cause | None) -> None:
         call = not_none(self._call)
-        self.phase = DatabasePhase.STANDBY
-        self._followed = ("", "", 0)
+        self._transition(DatabaseTrigger.FAIL if error else DatabaseTrigger.CONFIRM)
+        self._followed = _Attachment()
         self.events.append(Completed(call.resource, call.op, error))
+
+    def _transition(self, trigger: DatabaseTrigger) -> None:
+        require((self.phase, trigger) in TRANSITIONS, "no such transition of the database's phase")
+        self.phase = TRANSITIONS[self.phase, trigger]
 
     def _fail(self, why: str) -> None:
         self._has_failed = True
@@ -371,11 +406,11 @@ class VerbScheduler:
         if run.verb is Verb.PROMOTE and self.phase is not DatabasePhase.PROMOTING:
             return VerbControl.KILL
         if run.verb is Verb.PROMOTE:
-            may_run = self._is_gated and self._is_cleared and self._is_durable and now.lease_ns
+            may_run = self._is_gated and self._is_journaled and self._is_durable and now.lease_ns
             return VerbControl.PROCEED if may_run else None
         # The same host may be promoted again with less data, which `follow` would then copy.
         is_outdated = run.verb is Verb.FOLLOW and self._view.primary.promotion not in ("", run.promotion)
-        must_end = is_switching or is_outdated or self.duty in (Duty.SUSPENDED, Duty.EMERGENCY)
+        must_end = is_switching or is_outdated or self.mode in (AgentMode.SUSPENDED, AgentMode.EMERGENCY)
         return VerbControl.TERMINATE if must_end else None
 
     def _next_run(self, now: Now) -> VerbRun | None:
@@ -389,10 +424,10 @@ class VerbScheduler:
             return None
         if self._is_due(now, self._poll_at_ns):
             return VerbRun(Verb.POSITION)
-        if self.phase is not DatabasePhase.STANDBY or self.duty is not Duty.STANDBY:
+        if self.phase is not DatabasePhase.STANDBY or self.mode is not AgentMode.STANDBY:
             return None
         if self._report.position.role is DatabaseRole.PRIMARY:
-            # Until the first claim, it may be serving the site that has just added the key.
+            # Until the first nomination, it may be serving the site that has just added the key.
             is_stray = self._view.primary.host and not now.lease_ns
             return VerbRun(Verb.DEMOTE) if is_stray and self._is_due(now, self._demote_at_ns) else None
         return self._next_copy(now, self.data) if self._view.source else None
@@ -400,42 +435,26 @@ class VerbScheduler:
     def _next_copy(self, now: Now, data: LocalData) -> VerbRun | None:
         """Return the `save` or `follow` that a replica needs, once the file says that it may be running."""
         primary = self._view.primary
-        position = self._report.position
-        is_down = position.role is DatabaseRole.DOWN
-        self.data = data = data._replace(is_marked=False)  # another host serves
-        # An operator may have stopped the database, and `follow` would start it.
-        if (is_down and not data.is_copying) or not self._is_due(now, self._retry_at_ns):
-            return None
-        may_discard = (
-            position.history == rules.EMPTY
-            or data.saved_for == primary.promotion
-            or (is_down and bool(data.saved_for))
-            or (position.is_known and position == data.saved_at)
+        source = self._view.source
+        self.data = data = data._replace(was_emergency_primary=False)  # another host serves
+        step = choose_step(
+            primary,
+            self._report.position,
+            data,
+            is_attached=self._followed == _Attachment(primary.promotion, source, self.pid),
+            may_repeat=now.ns >= self._repeat_at_ns,
         )
-        must_save = not may_discard and (data.is_diverged or rules.must_save(primary, position, data.follows))
-        if data.follows == primary.promotion and not (data.is_diverged or data.is_copying):
-            is_attached = self._followed == (primary.promotion, self._view.source, self.pid)
-            if is_attached and rules.count_reached(primary, position):
-                return None
-            if (is_attached or must_save) and now.ns < self._repeat_at_ns:
-                return None
-        if must_save:
-            self.data = data._replace(is_diverged=True, is_copying=True)
-        elif may_discard:
-            self.data = data._replace(
-                follows="", is_diverged=False, saved_for=primary.promotion, is_copying=True
-            )
-        else:
-            self.data = data._replace(follows=primary.promotion, saved_for="", is_copying=True)
+        if step is FollowStep.NOTHING or not self._is_due(now, self._retry_at_ns):
+            return None
+        self.data = prepare_step(data, step, primary.promotion)
         if not self._is_durable:
             return None
-        return VerbRun(
-            Verb.SAVE if must_save else Verb.FOLLOW, primary.promotion, self._view.source, may_discard
-        )
+        verb = Verb.SAVE if step is FollowStep.SAVE else Verb.FOLLOW
+        return VerbRun(verb, primary.promotion, source, may_discard=step is FollowStep.REPLACE)
 
     def _begin(self, now: Now, run: VerbRun) -> None:
         self.running = run
-        self._round = self._view.round
+        self._poll_number = self._view.poll
         self._poll_at_ns = _NEVER_NS  # unless something asks for a poll meanwhile
         self._is_gated = run.verb is Verb.PROMOTE
         if run.verb is Verb.DEMOTE and self.phase is DatabasePhase.STANDBY:

@@ -72,7 +72,7 @@ class AlertSeverity(enum.Enum):
 class StatusObservation(NamedTuple):
     """What an unprivileged `status` shows on the host `name` at `time`. All texts are single lines.
 
-    `role` is STANDBY only while another host is promoted. `problems` has the most serious first. `silent`
+    `role` is STANDBY only while another host has taken over. `problems` has the most serious first. `silent`
     has the addresses of the members whose own problems are unknown. `running_term` is the current term if the
     resources run on this host, otherwise 0. `move` announces that they do; it is "" during a pause.
     `outage` says what is down, unless the resources are known to run. Its delay is never None.

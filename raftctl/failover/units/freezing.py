@@ -39,7 +39,7 @@ _CLEANUP_MARGIN_NS = 2 * SECOND
 _FREEZABLE = (".service", ".target", ".socket", ".timer", ".path")
 
 
-class Fate(enum.Enum):
+class FreezeAction(enum.Enum):
     KEEP = "keep"
     THAW = "thaw"
     KILL = "kill"
@@ -59,19 +59,19 @@ class Freeze:
 
     @property
     def due_ns(self) -> int:
-        """When the fate becomes KILL, unless something changes."""
+        """When the action becomes KILL, unless something changes."""
         ends_ns = self.since_ns + FROZEN_LIMIT_NS
         return min(ends_ns, self._handback_ends_ns or ends_ns)
 
-    def judge(self, now: Now, view: ClusterView, record: int) -> Fate:
+    def judge(self, now: Now, view: ClusterView, record: int) -> FreezeAction:
         """Decide what to do with the units that are frozen under the open `record`."""
         if now.lease_ns and view.held_record == record:
-            return Fate.THAW
+            return FreezeAction.THAW
         if now.lease_ns or view.role is Role.STANDBY:
             self._handback_ends_ns = self._handback_ends_ns or now.ns + HANDBACK_NS
         else:
             self._handback_ends_ns = None
-        return Fate.KILL if now.ns >= self.due_ns else Fate.KEEP
+        return FreezeAction.KILL if now.ns >= self.due_ns else FreezeAction.KEEP
 
 
 def find_obstacle(group: Statuses) -> str:

@@ -7,19 +7,19 @@ import time
 from typing import Callable
 
 from raftctl.config.schema import NodeConfig
+from raftctl.failover.database.following import LocalData
 from raftctl.failover.database.rules import DatabaseActivity, DatabaseReport, ReplicationView
 from raftctl.failover.database.scheduler import (
     POLL_NS,
     POSITION_TIMEOUT_NS,
     DatabasePhase,
-    LocalData,
     Verb,
     VerbAction,
     VerbControl,
     VerbRun,
     VerbScheduler,
 )
-from raftctl.failover.model import DATABASE, Call, Duty, Exited, Now, Script, Spawned
+from raftctl.failover.model import DATABASE, AgentMode, Call, Exited, Now, Script, Spawned
 from raftctl.failover.notify.events import Facts, HookInput
 from raftctl.resources.context import NodeContext
 from raftctl.resources.database.local_data import DatabaseFile
@@ -58,7 +58,7 @@ def prepare_verb(
 class DatabaseDriver(Driver):
     """Promotes and demotes the database. After `watch`, it also polls it, and keeps a replica following.
 
-    `refresh_duty` looks for an emergency start, whose primary would otherwise pass for a stray one.
+    `refresh_mode` looks for an emergency start, whose primary would otherwise pass for a stray one.
     """
 
     def __init__(
@@ -68,14 +68,14 @@ class DatabaseDriver(Driver):
         post: Post,
         file: DatabaseFile,
         make_exit_watch: Callable[[Loop, Callable[[], None]], ExitWatch],
-        refresh_duty: Callable[[], None],
+        refresh_mode: Callable[[], None],
     ) -> None:
         self._context = context
         self._loop = context.loop
         self._lease = lease
         self._post = post
         self._file = file
-        self._refresh_duty = refresh_duty
+        self._refresh_mode = refresh_mode
         self.scheduler = VerbScheduler()
         self._exits = make_exit_watch(context.loop, lambda: self._apply(self.scheduler.on_exit))
         self._runner = HookRunner(context, DATABASE, self._verb_ended)
@@ -99,12 +99,12 @@ class DatabaseDriver(Driver):
             self._context.reports.add(DatabaseReport, self._report)
             self._file.read(loaded)
 
-    def follow(self, duty: Duty) -> None:
+    def follow(self, mode: AgentMode) -> None:
         """Note the controller's latest step, which may also mean that the lease has ended."""
         # A command that has undone its emergency start has removed the mark.
-        if self.scheduler.duty is Duty.EMERGENCY and duty not in (Duty.EMERGENCY, Duty.HELD):
+        if self.scheduler.mode is AgentMode.EMERGENCY and mode not in (AgentMode.EMERGENCY, AgentMode.HELD):
             self._file.read(lambda data: self._apply(lambda: self.scheduler.on_reread(data)))
-        self.scheduler.duty = duty
+        self.scheduler.mode = mode
         if self._call or self.scheduler.data:
             self._advance()
 
@@ -208,7 +208,9 @@ class DatabaseDriver(Driver):
         why = {
             Verb.SAVE: "the primary may lack its writes",
             Verb.FOLLOW: f"the primary is {run.source}{', whose data replaces it' * run.may_discard}",
-            Verb.DEMOTE: "it is a primary without the lease" if self.scheduler.duty is Duty.STANDBY else "",
+            Verb.DEMOTE: "it is a primary without the lease"
+            if self.scheduler.mode is AgentMode.STANDBY
+            else "",
         }.get(run.verb)
         return "; ".join(filter(None, (f"the database was last at {where}", why)))
 
@@ -264,13 +266,13 @@ class DatabaseDriver(Driver):
 
     def _poll_ended(self, outcome: Outcome) -> None:
         self._abandon_poll()
-        if self.scheduler.duty is not Duty.HELD:
-            self._refresh_duty()
+        if self.scheduler.mode is not AgentMode.HELD:
+            self._refresh_mode()
         failure = "" if outcome.succeeded else outcome.full_text
         if failure and not self._poll_failure:
             self._context.log.warning("the database does not answer: position: %s", failure)
         self._poll_failure = failure
-        if self.scheduler.running == VerbRun(Verb.POSITION):  # unless the new duty has led to a stop
+        if self.scheduler.running == VerbRun(Verb.POSITION):  # unless the new mode has led to a stop
             self._end(outcome)
 
     def _tick(self) -> None:

@@ -6,7 +6,7 @@ import json
 import os
 from typing import Callable
 
-from raftctl.failover.database.scheduler import LocalData
+from raftctl.failover.database.following import LocalData
 from raftctl.util import codec
 from raftctl.util.event_loop import Loop
 from raftctl.util.fs import open_regular, reason, write_atomic

@@ -21,8 +21,8 @@ MUTANTS = (
     Mutant(
         "addition_forgets_a_silent_copy",
         "failover/duplicates.py",
-        "name not in peer.copies.running and (is_late",
-        "not (peer.is_heard and name in peer.copies.running) and (is_late",
+        "name not in peer.duplicates.running and (is_late",
+        "not (peer.is_heard and name in peer.duplicates.running) and (is_late",
         ("story added_unit_waits_through_faults",),
     ),
     Mutant(
@@ -35,7 +35,7 @@ MUTANTS = (
     Mutant(
         "takeover_ignores_a_stopping_copy",
         "failover/controller.py",
-        "self._copies.is_stopping_elsewhere(resource.name, self._view)",
+        "self._duplicates.is_stopping_elsewhere(resource.name, self._view)",
         "False",
         ("story adopted_unit_fails_over_beside_a_copy",),
     ),
@@ -840,15 +840,15 @@ MUTANTS = (
     Mutant(
         "promote_ignores_the_journal",
         "failover/database/scheduler.py",
-        "self._is_gated and self._is_cleared and",
+        "self._is_gated and self._is_journaled and",
         "self._is_gated and",
         ("unit failover/database/scheduler",),
     ),
     Mutant(
         "promote_ignores_the_local_file",
         "failover/database/scheduler.py",
-        "self._is_cleared and self._is_durable",
-        "self._is_cleared",
+        "self._is_journaled and self._is_durable",
+        "self._is_journaled",
         ("unit failover/database/scheduler",),
     ),
     Mutant(
@@ -873,36 +873,36 @@ MUTANTS = (
         ("unit failover/database/scheduler",),
     ),
     Mutant(
-        "position_answers_a_later_round",
+        "position_answers_a_later_poll",
         "failover/database/scheduler.py",
-        "position=position, round=self._round",
-        "position=position, round=self._view.round",
+        "position=position, poll=self._poll_number",
+        "position=position, poll=self._view.poll",
         ("unit failover/database/scheduler",),
     ),
     Mutant(
         "follow_skips_save",
-        "failover/database/scheduler.py",
+        "failover/database/following.py",
         "data.is_diverged or rules.must_save(primary, position, data.follows)",
         "data.is_diverged",
         ("unit failover/database/scheduler",),
     ),
     Mutant(
         "stray_primary_is_not_saved",
-        "failover/database/scheduler.py",
+        "failover/database/following.py",
         "data.is_diverged or rules.must_save(",
         "rules.must_save(",
         ("unit failover/database/scheduler",),
     ),
     Mutant(
         "due_save_is_forgotten",
-        "failover/database/scheduler.py",
+        "failover/database/following.py",
         "data._replace(is_diverged=True, is_copying=True)",
         "data._replace(is_copying=True)",
         ("unit failover/database/scheduler",),
     ),
     Mutant(
         "copy_excuses_a_later_promotion",
-        "failover/database/scheduler.py",
+        "failover/database/following.py",
         "data.saved_for == primary.promotion",
         "bool(data.saved_for)",
         ("unit failover/database/scheduler",),
@@ -931,8 +931,8 @@ MUTANTS = (
     Mutant(
         "primary_is_demoted_in_a_pause",
         "failover/database/scheduler.py",
-        "self.duty is not Duty.STANDBY",
-        "self.duty is Duty.HELD",
+        "self.mode is not AgentMode.STANDBY",
+        "self.mode is AgentMode.HELD",
         ("unit failover/database/scheduler",),
     ),
     Mutant(
@@ -1372,7 +1372,7 @@ MUTANTS = (
     Mutant(
         "empty_primary_is_trusted",
         "failover/database/rules.py",
-        "return primary.claimed == EMPTY and not primary.term",
+        "return primary.nominated == EMPTY and not primary.term",
         "return True",
         ("unit failover/database/rules",),
     ),
@@ -1391,9 +1391,9 @@ MUTANTS = (
         ("unit failover/database/rules",),
     ),
     Mutant(
-        "database_may_change_after_the_claim",
+        "database_may_change_after_the_nomination",
         "failover/database/scheduler.py",
-        'self._view.primary.claimed not in ("", self._report.position.history)',
+        'self._view.primary.nominated not in ("", self._report.position.history)',
         "False",
         ("unit failover/database/scheduler",),
     ),
@@ -1421,8 +1421,8 @@ MUTANTS = (
     Mutant(
         "overtaken_emergency_start_inherits",
         "failover/database/rules.py",
-        "return report.is_marked and is_next and",
-        "return report.is_marked and",
+        "return report.was_emergency_primary and is_next and",
+        "return report.was_emergency_primary and",
         ("unit failover/database/rules",),
     ),
 )

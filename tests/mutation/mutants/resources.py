@@ -304,7 +304,7 @@ MUTANTS = (
     Mutant(
         "emergency_primary_passes_for_a_stray",
         "resources/database/driver.py",
-        "self._refresh_duty()\n",
+        "self._refresh_mode()\n",
         "pass\n",
         ("unit resources/database/driver",),
     ),

@@ -380,7 +380,7 @@ MUTANTS = (
     Mutant(
         "drain_prevents_the_hand_back",
         "server/admin.py",
-        "self._await_promotion(deadline_s)",
+        "self._await_takeover(deadline_s)",
         "pass",
         ("system database/promotion_requests",),
     ),

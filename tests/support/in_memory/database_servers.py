@@ -27,7 +27,7 @@ from support.in_memory.nodes import Host, World
 
 MAX_LAG_MS = 10_000
 STEP_MS = 5
-# Longer than an election, the takeover delay and any wait at the gate.
+# Longer than an election, the takeover delay and any wait in the promotion check.
 TAKEOVER_MS = 9000
 
 
@@ -41,7 +41,7 @@ class Server:
         self.writes: list[int] = [] if history == EMPTY else [0]
         self.role = DatabaseRole.REPLICA
         self.follows = ""
-        self.is_marked = False
+        self.was_emergency_primary = False
         self.is_linked = True  # replication reaches it
         self.is_polled = True
         self.has_failed = False
@@ -53,7 +53,7 @@ class Server:
         self._reset()
 
     def _reset(self) -> None:
-        self._running = self._promoted = self._stopped = self._round = self._poll_at_ms = 0
+        self._running = self._promoted = self._stopped = self._poll = self._poll_at_ms = 0
         self._is_final = False
         self._sent: Report | None = None
 
@@ -97,8 +97,8 @@ class Server:
         if source and is_up and (source.role, source.follows) == (DatabaseRole.PRIMARY, self.follows):
             self.history = source.history
             self.writes = list(source.writes)
-        if view and (view.round != self._round or view.is_urgent or self.site.now_ms >= self._poll_at_ms):
-            self._round = view.round
+        if view and (view.poll != self._poll or view.is_urgent or self.site.now_ms >= self._poll_at_ms):
+            self._poll = view.poll
             self.poll()
         self._report(status.pause.index)
 
@@ -107,14 +107,14 @@ class Server:
         if not self.site.world.max_lag_ns.get(self.node.address):
             return
         view = self.node.published.replication.view
-        assert view.record == record, "a takeover record without a claim"
+        assert view.record == record, "a takeover record without a nomination"
         assert not [each for each in self.site.primaries if each is not self], "two primaries"
         self.promotions += 1
         self._promoted = record
         self.history = self.follows = view.primary.promotion
         self.role = DatabaseRole.PRIMARY
         self._source = None
-        self._is_final = self.is_marked = False
+        self._is_final = self.was_emergency_primary = False
         self.poll()
 
     def _demote(self) -> None:
@@ -133,13 +133,18 @@ class Server:
             assert self.writes == source.writes[: len(self.writes)], "data is discarded unsaved"
         self.follows = primary.promotion
         self._source = source
-        self._is_final = self.is_marked = False
+        self._is_final = self.was_emergency_primary = False
 
     def poll(self) -> None:
         self._poll_at_ms = self.site.now_ms + 1000
         if self.is_polled and self.site.world.max_lag_ns.get(self.node.address):
             report = DatabaseReport(
-                self.position, self._round, self._promoted, self._is_final, self.follows, self.is_marked
+                self.position,
+                self._poll,
+                self._promoted,
+                self._is_final,
+                self.follows,
+                self.was_emergency_primary,
             )
             self.node.replica.receive_database(self.site.world.instant, report)
             self.node.tick()

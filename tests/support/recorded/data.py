@@ -12,8 +12,8 @@ from raftctl.cli.jobs.common import encode as encode_json
 from raftctl.cluster.peers import admission
 from raftctl.cluster.store.requests import apply_entry
 from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.database.following import LocalData
 from raftctl.failover.database.rules import DatabaseRole, DataPosition
-from raftctl.failover.database.scheduler import LocalData
 from raftctl.failover.model import DATABASE, After, FollowerHook, Journal, Kind, Resource, Script
 from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
 from raftctl.kv import takeover_record
@@ -187,7 +187,7 @@ FILES["2.0.0"] = FILES["1.6.19"]._replace(
     database=LocalData(
         follows="P1",
         is_diverged=True,
-        is_marked=True,
+        was_emergency_primary=True,
         saved_for="P2",
         saved_at=DataPosition(role=DatabaseRole.REPLICA, history="a", offset=850),
         is_copying=True,

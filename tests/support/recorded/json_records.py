@@ -21,9 +21,9 @@ from raftctl.cluster.members import membership
 from raftctl.cluster.peers.reach import ReachFrame
 from raftctl.cluster.records import encode_record
 from raftctl.cluster.store import requests
+from raftctl.failover.database.following import LocalData
 from raftctl.failover.database.rules import PrimaryRecord
-from raftctl.failover.database.scheduler import LocalData
-from raftctl.failover.model import Copies, Emergency, FollowerRuns, Journal
+from raftctl.failover.model import Duplicates, Emergency, FollowerRuns, Journal
 from raftctl.failover.notify.history_entry import HistoryEntry
 from raftctl.kv.jobs import JobRecord
 from raftctl.kv.locks import LockRecord
@@ -80,7 +80,7 @@ FORMS = {
     "doctor-report": _record(DoctorReport, is_strict=False),
     "announcement": _record(hello.Announcement),
     "reach": _record(ReachFrame),
-    "copies": _record(Copies),
+    "copies": _record(Duplicates),
     "position": _record(PositionFrame, is_strict=False),
     "choice": _record(manual_promotion._Choice),
     "file-listing": _record(FileListing, is_strict=False),

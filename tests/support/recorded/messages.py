@@ -467,8 +467,8 @@ _MESSAGES_2_0_0 = {
     "leaving-reply/go": Sample(hello.LEAVING_REPLY, departure._GO, bytes, bytes),
     "frozen": _notice(model.Notice.STOPPING)._replace(kind=hello.FROZEN),
     "copies": _record(
-        hello.COPIES,
-        model.Copies(
+        hello.DUPLICATES,
+        model.Duplicates(
             wanted=("app.service", "db.service", "web.service"),
             checked=("app.service", "db.service"),
             running=("app.service",),
@@ -480,11 +480,11 @@ _MESSAGES_2_0_0 = {
         PositionFrame(
             report=rules.DatabaseReport(
                 position=rules.DataPosition(role=rules.DatabaseRole.REPLICA, history="b", offset=900),
-                round=5,
+                poll=5,
                 record=7,
                 is_final=True,
                 follows="P2",
-                is_marked=True,
+                was_emergency_primary=True,
                 activity=rules.DatabaseActivity.FOLLOWING,
                 since=1_800_000_000.5,
                 progress="40%",
@@ -493,7 +493,7 @@ _MESSAGES_2_0_0 = {
             ),
             unfit=rules.UnfitReason.DIVERGED,
             lag_ms=250,
-            is_willing=True,
+            is_host_eligible=True,
             stopped=6,
             question="second",
             is_urgent=True,

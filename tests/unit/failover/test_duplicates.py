@@ -10,9 +10,9 @@ from raftctl.failover.model import (
     Change,
     ChangeAction,
     ChangeState,
-    Copies,
+    Duplicates,
     Kind,
-    PeerCopies,
+    PeerDuplicates,
     Report,
     Resource,
     State,
@@ -21,8 +21,8 @@ from raftctl.failover.model import (
 
 VIP = Resource(Kind.VIP, "vip", 2 * S)
 DB, WEB = (Resource(Kind.UNIT, name, 90 * S) for name in ("db", "web"))
-CLEAR = PeerCopies("h2", Copies(checked=("db",)), is_heard=True)
-RUNNING = PeerCopies("h2", Copies(checked=("db",), running=("db",)), is_heard=True)
+CLEAR = PeerDuplicates("h2", Duplicates(checked=("db",)), is_heard=True)
+RUNNING = PeerDuplicates("h2", Duplicates(checked=("db",), running=("db",)), is_heard=True)
 
 
 def adding(peer, *, runs_here=False):
@@ -37,31 +37,31 @@ def adding(peer, *, runs_here=False):
 
 
 def test_a_unit_that_runs_nowhere_starts_with_the_last_answer():
-    host = adding(PeerCopies("h2"))
-    assert (host.take(), host.report.to_check, host.report.copies.wanted) == ([], ("db",), ("db",))
+    host = adding(PeerDuplicates("h2"))
+    assert (host.take(), host.report.to_check, host.report.duplicates.wanted) == ([], ("db",), ("db",))
     host.see(peers=(CLEAR,))
     assert host.take() == ["start db"]
 
 
 def test_a_server_that_cannot_answer_is_not_waited_for():
-    assert adding(PeerCopies("h2", can_answer=False)).take() == ["start db"]
+    assert adding(PeerDuplicates("h2", can_answer=False)).take() == ["start db"]
 
 
 def test_the_wait_for_an_answer_outlasts_a_slow_daemon_reload_but_has_a_limit():
-    host = adding(PeerCopies("h2"))
+    host = adding(PeerDuplicates("h2"))
     assert (host.wait(29.9), host.wait(0.1)) == ([], ["start db"])
 
 
 def test_the_leader_keeps_its_own_copy_and_holds_up_no_successor():
     host = adding(RUNNING, runs_here=True)
-    assert (host.take(), host.report.copies.wanted) == (["start db"], ())
+    assert (host.take(), host.report.duplicates.wanted) == (["start db"], ())
 
 
 @pytest.mark.parametrize(("wanted", "calls"), [((VIP, WEB, DB), ["start vip"]), ((), ["stop web"])])
 def test_a_copy_blocks_no_other_edit(wanted, calls):
     host = adding(RUNNING)
     assert (host.wait(3600), host.changes) == ([], ["add db: blocked"])
-    assert host.report.blocking_copy == ("db", "h2")
+    assert host.report.blocking_duplicate == ("db", "h2")
     host.reload(*wanted)
     assert host.settle() == calls
 

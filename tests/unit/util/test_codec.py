@@ -22,6 +22,12 @@ def test_unknown_fields_are_ignored_and_missing_ones_take_their_defaults():
     assert codec.decode(Report, {"record": 7, "weather": "fine"}) == Report(record=7)
 
 
+def test_a_renamed_field_keeps_its_stored_name():
+    members = codec.encode(Report(blocking_duplicate=("app.service", "h2")))
+    assert members["blockingCopy"] == ["app.service", "h2"] and "blockingDuplicate" not in members
+    assert codec.decode(Report, members).blocking_duplicate == ("app.service", "h2")
+
+
 def test_an_integer_is_accepted_as_a_float():
     assert codec.decode(Failure, {"cause": {"reason": "idle"}, "at": 2}).at == 2
 

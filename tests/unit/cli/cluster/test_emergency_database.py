@@ -8,7 +8,7 @@ from support.fakes.hook_processes import node
 
 from raftctl.cli.cluster import emergency_database
 from raftctl.config.schema import Replication
-from raftctl.failover.database.scheduler import LocalData
+from raftctl.failover.database.following import LocalData
 from raftctl.failover.model import Script
 from raftctl.resources.database import local_data
 from raftctl.resources.settings import configured_resources
@@ -35,10 +35,10 @@ def test_p10_the_database_is_marked_before_it_is_promoted(tmp_path, database, ta
     database.set(fails=["promote"])
     with pytest.raises(RaftctlError):
         emergency_database.promote(*target)
-    marked = LocalData("p1", is_diverged=True, is_marked=True, copies=("/copy",))
+    marked = LocalData("p1", is_diverged=True, was_emergency_primary=True, copies=("/copy",))
     assert local_data.read(str(tmp_path)) == marked
     assert emergency_database.unmark(target[0]) == ""
-    assert local_data.read(str(tmp_path)) == marked._replace(is_marked=False)
+    assert local_data.read(str(tmp_path)) == marked._replace(was_emergency_primary=False)
 
 
 def test_p10_without_the_mark_nothing_is_promoted(tmp_path, database, target):

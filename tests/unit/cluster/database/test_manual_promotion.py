@@ -44,7 +44,7 @@ def test_p10_a_choice_is_void_for_other_data_and_expires():
 
 
 def start_emergency(server):
-    server.is_marked = True
+    server.was_emergency_primary = True
     server.history = "emergency"
     server.writes.append(-1)
 

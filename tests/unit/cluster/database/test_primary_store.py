@@ -38,7 +38,7 @@ def test_a_witness_does_not_miss_the_key():
     assert not [line for line in running().nodes[2].decisions if "replication" in line]
 
 
-def test_p10_the_record_is_void_once_a_host_has_taken_over_without_a_claim():
+def test_p10_the_record_is_void_once_a_host_has_taken_over_without_a_nomination():
     site = running()
     h1, h2 = site.servers
     h1.power_off()

@@ -123,8 +123,8 @@ def test_p10_a_leader_waits_for_a_fresh_position_of_its_own_database():
     site.run(2000)
     h2.is_polled = False
     h2.history = EMPTY
-    last_round = h2.node.published.replication.view.round
-    site.until(lambda: h2.node.published.replication.view.round > last_round)
+    last_poll = h2.node.published.replication.view.poll
+    site.until(lambda: h2.node.published.replication.view.poll > last_poll)
     site.run(500)
     assert site.primaries == []
 
@@ -174,6 +174,6 @@ def test_p10_there_is_no_first_primary_until_every_server_has_reported():
 def test_p10_there_is_no_first_primary_while_a_listed_host_is_not_a_member():
     site = Site(EMPTY, EMPTY)
     for node in site.nodes:
-        node.replica.promotions.fitness._listed += ("tcp://h:4",)
+        node.replica.promotions._judge._listed += ("tcp://h:4",)
     site.run(TAKEOVER_MS)
     assert site.primaries == []

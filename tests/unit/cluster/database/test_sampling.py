@@ -46,7 +46,7 @@ def test_p10_writes_that_were_not_sampled_in_time_are_all_required():
     site.run(MAX_LAG_MS + 1000)
     assert h2.unfit is UnfitReason.UNWATCHED
     h1.is_polled = True
-    site.until(lambda: not site.stored.is_unwatched)
+    site.until(lambda: not site.stored.may_have_gaps)
     site.run(200)
     assert h2.unfit is UnfitReason.LAGGING
 

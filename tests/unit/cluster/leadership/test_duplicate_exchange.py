@@ -6,16 +6,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftctl.cluster.leadership.duplicate_exchange import CopyExchange
+from raftctl.cluster.leadership.duplicate_exchange import DuplicateExchange
 from raftctl.cluster.records import encode_record
-from raftctl.failover.model import Copies
+from raftctl.failover.model import Duplicates
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import Instant
 
 NOW = Instant(1, 1)
 DB = ("db.service",)
-ASKING = Copies(wanted=DB)
-RUNNING = Copies(checked=DB, running=DB)
+ASKING = Duplicates(wanted=DB)
+RUNNING = Duplicates(checked=DB, running=DB)
 
 
 def make_exchange(own):
@@ -25,7 +25,7 @@ def make_exchange(own):
         name=str,
     )
     peers = SimpleNamespace(reached={}, transport=SimpleNamespace(announce=lambda kind, body: None))
-    return CopyExchange(own, core, peers)
+    return DuplicateExchange(own, core, peers)
 
 
 def find_running(sender, *answers):
@@ -35,13 +35,13 @@ def find_running(sender, *answers):
     for answer in answers:
         exchange.receive(NOW, sender, encode_record(answer))
     exchange.advance(NOW, ASKING)
-    return tuple(unit for server in exchange.servers for unit in server.copies.running)
+    return tuple(unit for server in exchange.servers for unit in server.duplicates.running)
 
 
 def test_only_a_check_that_finds_nothing_ends_a_copy():
-    restarted = Copies(stopping=DB)  # it has not been asked again yet
+    restarted = Duplicates(stopping=DB)  # it has not been asked again yet
     assert find_running("h2", RUNNING, restarted) == DB
-    assert find_running("h2", RUNNING, restarted, Copies(checked=DB)) == ()
+    assert find_running("h2", RUNNING, restarted, Duplicates(checked=DB)) == ()
 
 
 @pytest.mark.parametrize("sender", ["witness", "stranger"])
@@ -58,4 +58,4 @@ def test_only_a_server_queries_its_units(own, asked):
 
 def test_a_name_that_cannot_be_an_argument_is_rejected():
     with pytest.raises(ProtocolError):
-        make_exchange("h2").receive(NOW, "h1", encode_record(Copies(wanted=("a\0.service",))))
+        make_exchange("h2").receive(NOW, "h1", encode_record(Duplicates(wanted=("a\0.service",))))

@@ -15,14 +15,14 @@ from raftctl.failover.database.rules import (
     UnfitReason,
     add_sample,
     age_samples,
-    claim,
     count_reached,
     inherit,
-    is_heir,
     may_be_first,
     must_save,
+    nominate,
     parse_position,
     rank_data,
+    succeeds_by_emergency,
     why_unfit,
 )
 
@@ -79,14 +79,14 @@ def test_any_other_line_means_that_the_database_is_down(line):
         (PRIMARY, "h1", "c 999", UnfitReason.DIVERGED),
         (PRIMARY._replace(term=0), "h1", "c 999", None),
         (PRIMARY._replace(term=0), "h1", "empty", UnfitReason.EMPTY),
-        (PrimaryRecord("h1", claimed="empty"), "h1", "empty", None),
-        (PRIMARY._replace(claimed="empty"), "h1", "empty", UnfitReason.EMPTY),
+        (PrimaryRecord("h1", nominated="empty"), "h1", "empty", None),
+        (PRIMARY._replace(nominated="empty"), "h1", "empty", UnfitReason.EMPTY),
         (FINAL, "h2", "b 399", UnfitReason.INCOMPLETE),
         (FINAL, "h1", "b 399", UnfitReason.INCOMPLETE),
-        (FINAL._replace(is_unwatched=True), "h2", "b 400", None),
+        (FINAL._replace(may_have_gaps=True), "h2", "b 400", None),
         (FINAL._replace(has_failed=True), "h2", "b 200", None),
-        (PRIMARY._replace(is_unwatched=True), "h2", "b 400", UnfitReason.UNWATCHED),
-        (PRIMARY._replace(is_unwatched=True), "h1", "b 400", None),
+        (PRIMARY._replace(may_have_gaps=True), "h2", "b 400", UnfitReason.UNWATCHED),
+        (PRIMARY._replace(may_have_gaps=True), "h1", "b 400", None),
         (PRIMARY._replace(chosen="h2", chosen_history="c"), "h2", "c 1", None),
         (PRIMARY._replace(chosen="h2", chosen_history="c"), "h2", "empty", UnfitReason.NOT_CHOSEN),
         (PRIMARY._replace(chosen="h2", chosen_history="b"), "h1", "b 400", UnfitReason.NOT_CHOSEN),
@@ -141,7 +141,7 @@ def test_p10_a_restarted_primary_ranks_just_below_its_last_sample():
 
 
 def promoted(primary, host, position):
-    return add_sample(claim(primary, host, at(position), "p3"), at("primary c 500"), 0)
+    return add_sample(nominate(primary, host, at(position), "p3"), at("primary c 500"), 0)
 
 
 def test_p10_what_a_successor_lacks_is_no_longer_part_of_the_history():
@@ -167,14 +167,14 @@ def test_p10_only_an_orderly_stop_proves_that_a_restarted_primary_has_everything
 
 
 def test_p10_the_final_position_is_still_required_if_the_successor_fails_to_start():
-    assert why_unfit(claim(FINAL, "h2", at("b 400"), "p3"), "h3", at("b 399")) is UnfitReason.LAGGING
+    assert why_unfit(nominate(FINAL, "h2", at("b 400"), "p3"), "h3", at("b 399")) is UnfitReason.LAGGING
 
 
 def test_p10_an_emergency_start_inherits_only_from_the_promotion_that_it_followed():
-    marked = DatabaseReport(at("primary e 1"), follows="p2", is_marked=True)
-    assert is_heir(PRIMARY, "h2", marked)
-    assert not is_heir(PRIMARY, "h2", marked._replace(follows="p1"))
-    assert not is_heir(PRIMARY, "h2", marked._replace(position=at("empty")))
+    marked = DatabaseReport(at("primary e 1"), follows="p2", was_emergency_primary=True)
+    assert succeeds_by_emergency(PRIMARY, "h2", marked)
+    assert not succeeds_by_emergency(PRIMARY, "h2", marked._replace(follows="p1"))
+    assert not succeeds_by_emergency(PRIMARY, "h2", marked._replace(position=at("empty")))
     assert why_unfit(inherit(FINAL, "h2"), "h2", marked.position) is None
     assert why_unfit(inherit(FINAL, "h2"), "h1", at("b 400")) is UnfitReason.UNWATCHED
 
@@ -201,4 +201,4 @@ def test_p10_the_first_sample_covers_every_overdue_write_and_the_list_stays_shor
 def test_p10_a_replica_may_take_a_new_history_before_it_has_the_end_of_the_old_one():
     primary = PRIMARY._replace(samples=(DataSample("a", 100), DataSample("b", 100)))
     assert why_unfit(primary, "h3", at("b 5")) is UnfitReason.LAGGING
-    assert must_save(claim(primary, "h3", at("b 5"), "p3"), at("a 100"), "p1")
+    assert must_save(nominate(primary, "h3", at("b 5"), "p3"), at("a 100"), "p1")

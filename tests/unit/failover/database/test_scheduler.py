@@ -7,9 +7,22 @@ from support.in_memory.controller import Host
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.database.following import LocalData
 from raftctl.failover.database.rules import DatabaseActivity, DataSample, PrimaryRecord, ReplicationView
-from raftctl.failover.database.scheduler import LocalData, VerbControl, VerbScheduler
-from raftctl.failover.model import Call, Completed, Duty, Fault, Kind, Now, Op, Resource, Role, Script, State
+from raftctl.failover.database.scheduler import VerbControl, VerbScheduler
+from raftctl.failover.model import (
+    AgentMode,
+    Call,
+    Completed,
+    Fault,
+    Kind,
+    Now,
+    Op,
+    Resource,
+    Role,
+    Script,
+    State,
+)
 from raftctl.failover.plan import plan_changes
 
 S = 1_000_000_000
@@ -28,9 +41,9 @@ STOP = Call(Op.STOP, DATABASE, record=10)
 class Database:
     """A scheduler with a clock and a disk. `log` has what it has asked for, except polls and writes."""
 
-    def __init__(self, line="replica old 100", data=None, view=None, duty=Duty.STANDBY):
+    def __init__(self, line="replica old 100", data=None, view=None, mode=AgentMode.STANDBY):
         self.scheduler = VerbScheduler()
-        self.scheduler.duty = duty
+        self.scheduler.mode = mode
         self.ns = 100 * S
         self.lease_ns = 0
         self.line = line  # the answer to each poll; None leaves it running
@@ -107,9 +120,9 @@ class Database:
 
 
 @pytest.mark.parametrize("line, exits", [("replica empty", False), ("replica old 100", True)])
-def test_p10_a_database_that_has_restarted_since_the_claim_is_not_promoted(line, exits):
-    view = CLAIMED._replace(primary=CLAIMED.primary._replace(claimed="old"))
-    database = Database(line, view=view, duty=Duty.HELD)
+def test_p10_a_database_that_has_restarted_since_the_nomination_is_not_promoted(line, exits):
+    view = CLAIMED._replace(primary=CLAIMED.primary._replace(nominated="old"))
+    database = Database(line, view=view, mode=AgentMode.HELD)
     database.line = None
     if exits:
         database.do("on_exit")
@@ -118,14 +131,14 @@ def test_p10_a_database_that_has_restarted_since_the_claim_is_not_promoted(line,
 
 
 def test_p10_an_exit_ends_a_promotion_that_waits_at_its_gate():
-    database = Database(view=CLAIMED, duty=Duty.HELD)
+    database = Database(view=CLAIMED, mode=AgentMode.HELD)
     assert database.do("start", START) == ["promote"]
     assert database.do("on_exit") == ["kill"]
     assert [event.error.reason for event in database.events()] == [Reason.RESOURCE_FAILED]
 
 
 def promoting(**options):
-    database = Database(view=CLAIMED, duty=Duty.HELD, **options)
+    database = Database(view=CLAIMED, mode=AgentMode.HELD, **options)
     database.lease_ns = S
     return database
 
@@ -155,7 +168,7 @@ def error_of(database):
 
 
 @pytest.mark.parametrize("record", [0, 9])
-def test_p10_promote_needs_the_claim_of_its_own_record(record):
+def test_p10_promote_needs_the_nomination_of_its_own_record(record):
     database = Database(view=CLAIMED._replace(record=record))
     assert database.do("start", START._replace(record=record and 10)) == []
     assert error_of(database).reason is Reason.RESOURCE_FAILED
@@ -298,13 +311,13 @@ def test_a_stop_needs_neither_the_file_nor_a_node():
 # --- polls
 
 
-def test_p10_a_position_answers_only_the_round_in_which_it_began():
+def test_p10_a_position_answers_only_the_poll_in_which_it_began():
     database = Database(None)
-    database.see(ReplicationView(round=1))
+    database.see(ReplicationView(poll=1))
     database.end("replica old 100")
-    assert (database.report.round, database.polls) == (0, 2)
+    assert (database.report.poll, database.polls) == (0, 2)
     database.end("replica old 110")
-    assert (database.report.round, database.polls) == (1, 2)
+    assert (database.report.poll, database.polls) == (1, 2)
 
 
 @pytest.mark.parametrize(("is_urgent", "polls"), [(False, 2), (True, 51)])
@@ -392,13 +405,16 @@ def test_p10_follow_ends_with_its_promotion_but_outlasts_an_election():
     assert database.do("on_view", ReplicationView(PRIMARY._replace(promotion="p4"))) == ["terminate"]
 
 
-@pytest.mark.parametrize("duty", list(Duty))
-def test_a_copy_begins_only_on_a_standby_and_ends_in_a_shutdown_or_an_emergency(duty):
-    assert Database(view=SERVING, duty=duty).take() == ["follow"] * (duty is Duty.STANDBY)
+@pytest.mark.parametrize("mode", list(AgentMode))
+def test_a_copy_begins_only_on_a_standby_and_ends_in_a_shutdown_or_an_emergency(mode):
+    assert Database(view=SERVING, mode=mode).take() == ["follow"] * (mode is AgentMode.STANDBY)
     database = Database(view=SERVING)
-    database.scheduler.duty = duty
+    database.scheduler.mode = mode
     database.advance()
-    assert database.take() == ["follow", *["terminate"] * (duty in (Duty.SUSPENDED, Duty.EMERGENCY))]
+    assert database.take() == [
+        "follow",
+        *["terminate"] * (mode in (AgentMode.SUSPENDED, AgentMode.EMERGENCY)),
+    ]
 
 
 def test_a_start_interrupts_a_copy_and_waits_for_it():
@@ -423,27 +439,27 @@ def test_p10_a_stray_primary_is_demoted_and_then_saved_wherever_it_stands():
     assert database.take() == ["save"]
 
 
-def test_a_primary_is_left_alone_before_the_first_claim_and_under_the_lease():
+def test_a_primary_is_left_alone_before_the_first_nomination_and_under_the_lease():
     database = Database("primary old 100")
     assert database.wait(5) == []
     database.lease_ns = S
     assert database.do("on_view", CLAIMED._replace(record=0)) + database.wait(5) == []
 
 
-@pytest.mark.parametrize("duty", [Duty.PAUSED, Duty.EMERGENCY, Duty.HELD])
-def test_p10_a_primary_in_a_pause_or_an_emergency_stays_one_but_counts_as_diverged(duty):
-    database = Database("primary own 1", LocalData("p2"), ReplicationView(PRIMARY), duty)
+@pytest.mark.parametrize("mode", [AgentMode.PAUSED, AgentMode.EMERGENCY, AgentMode.HELD])
+def test_p10_a_primary_in_a_pause_or_an_emergency_stays_one_but_counts_as_diverged(mode):
+    database = Database("primary own 1", LocalData("p2"), ReplicationView(PRIMARY), mode)
     assert database.wait(5) == []
-    assert (database.disk.is_diverged, database.disk.is_marked) == (
-        duty is not Duty.HELD,
-        duty is Duty.EMERGENCY,
+    assert (database.disk.is_diverged, database.disk.was_emergency_primary) == (
+        mode is not AgentMode.HELD,
+        mode is AgentMode.EMERGENCY,
     )
 
 
 def test_p10_the_mark_of_an_emergency_ends_when_any_host_serves():
     marked = LocalData("p2").after_emergency()
     standby = Database("replica unknown", marked, SERVING)
-    assert standby.take() == ["save"] and not standby.disk.is_marked
+    assert standby.take() == ["save"] and not standby.disk.was_emergency_primary
     leader = promoting(data=marked)
     leader.do("start", START)
     leader.end("primary own 1")
@@ -497,7 +513,7 @@ def test_p10_a_failed_demote_is_a_failed_stop_until_the_host_reboots():
     host = running(DATABASE)
     host.demote(lease=True)
     host.complete(DATABASE, FAILED_DEMOTE)
-    assert (host.report.state, host.controller.database_duty) == (State.STOP_FAILED, Duty.HELD)
+    assert (host.report.state, host.controller.agent_mode) == (State.STOP_FAILED, AgentMode.HELD)
     for same_boot, state in ((True, State.STOP_FAILED), (False, State.STOPPED)):
         restarted = Host(DATABASE, journal=host.journal, same_boot=same_boot)
         restarted.complete(DATABASE, FAILED_DEMOTE)
@@ -507,14 +523,14 @@ def test_p10_a_failed_demote_is_a_failed_stop_until_the_host_reboots():
 def test_a_standby_leaves_its_database_to_the_driver():
     host = Host(DATABASE)
     host.see(role=Role.STANDBY)
-    assert (host.take(), host.controller.database_duty) == ([], Duty.STANDBY)
+    assert (host.take(), host.controller.agent_mode) == ([], AgentMode.STANDBY)
     host.post(model.Emergency((DATABASE,), 1.0, 5))
-    assert host.controller.database_duty is Duty.EMERGENCY
+    assert host.controller.agent_mode is AgentMode.EMERGENCY
     host.post(model.Emergency())
     host.see(paused=True, pause_index=20)
-    assert host.controller.database_duty is Duty.PAUSED
+    assert host.controller.agent_mode is AgentMode.PAUSED
     host.post(model.Shutdown(orderly=True))
-    assert host.controller.database_duty is Duty.SUSPENDED
+    assert host.controller.agent_mode is AgentMode.SUSPENDED
 
 
 def test_p10_the_database_is_never_added_under_an_open_record():

@@ -11,6 +11,7 @@ from support.fakes.hook_processes import LOG, OK, FakeLoop, FakeProcess, node, r
 from raftctl import ipc
 from raftctl.config import locate
 from raftctl.config.schema import Replication
+from raftctl.failover.database.following import LocalData
 from raftctl.failover.database.rules import (
     DatabaseReport,
     DatabaseRole,
@@ -18,7 +19,6 @@ from raftctl.failover.database.rules import (
     PrimaryRecord,
     ReplicationView,
 )
-from raftctl.failover.database.scheduler import LocalData
 from raftctl.failover.model import Emergency, Script
 from raftctl.resources import emergency
 from raftctl.resources.context import NodeContext
@@ -108,13 +108,13 @@ def test_a_copy_shows_its_progress_and_is_reported_until_it_is_removed(start, tm
 def test_p10_the_primary_of_an_emergency_that_has_only_just_begun_is_not_demoted(start, tmp_path):
     context = start()
     emergency.write(str(tmp_path), Emergency(configured_resources(context.config), 1.0, 5))
-    assert answer(context, "primary own 1") == [] and local_data.read(str(tmp_path)).is_marked
+    assert answer(context, "primary own 1") == [] and local_data.read(str(tmp_path)).was_emergency_primary
 
     # The command undoes its start.
     local_data.write(str(tmp_path), LocalData(is_diverged=True))
     emergency.delete(str(tmp_path))
     context.loop.run(2000)
-    assert not context.reports.current(DatabaseReport).is_marked
+    assert not context.reports.current(DatabaseReport).was_emergency_primary
 
 
 def test_polls_that_survive_sigkill_count_as_failures_and_do_not_pile_up(start):
