@@ -47,7 +47,7 @@ class Workspace:
         """Return the first killer that detects `mutant`, or None if it survives. Raises `NoVerdict`."""
         path = self._top / "raftctl" / mutant.file
         original = path.read_text(encoding="utf-8")
-        (mutated,) = replacements(original, mutant.before, mutant.after)
+        (mutated,) = _mutate(original, mutant)
         self._write(path, mutated)
         try:
             return next((killer for killer in mutant.killers if self._fails(killer)), None)
@@ -91,6 +91,13 @@ class Workspace:
         return result.returncode != 0
 
 
+def _mutate(source: str, mutant: Mutant) -> list[str]:
+    """Return the mutated source for each occurrence of the anchor. In a shell script, the layout matters."""
+    if mutant.file.endswith(".py"):
+        return replacements(source, mutant.before, mutant.after)
+    return [source.replace(mutant.before, mutant.after)] * source.count(mutant.before)
+
+
 def _arguments(killer: str) -> list[str]:
     kind, _, name = killer.partition(" ")
     if kind == "scenario":
@@ -125,7 +132,7 @@ def anchor_count(mutant: Mutant) -> int:
     """Return how often the text that `mutant` replaces occurs in its file. It must occur once."""
     path = TOP / "raftctl" / mutant.file
     source = path.read_text(encoding="utf-8") if path.exists() else ""
-    return len(replacements(source, mutant.before, mutant.after))
+    return len(_mutate(source, mutant))
 
 
 def run_mutants(mutants: Sequence[Mutant], jobs: int) -> int:

@@ -55,12 +55,18 @@ if __name__ == "__main__":
 '''
 
 _PACKED = re.compile(
-    r"(raftctl/(\w+/)*\w+\.py|LICENSE|units/\w[\w@.-]*\.service|man/\w[\w.-]*\.[1-9](\.md)?)\Z"
+    r"(raftctl/(\w+/)*\w+\.(py|sh)|LICENSE|units/\w[\w@.-]*\.service|man/\w[\w.-]*\.[1-9](\.md)?)\Z"
 )
 RECIPE_FILE = re.compile(r"units/recipes/([a-z-]+)/(\w[\w@.-]*)\Z")
 _RESOURCE = re.compile("raftctl/(?=(units|man)/)")
 _COMPILED = "raftctl/version.pyc"
-_NEEDED = ("raftctl/__init__.py", "raftctl/cli/main.py", "units/raftctl.service", "LICENSE")
+_NEEDED = (
+    "raftctl/__init__.py",
+    "raftctl/cli/main.py",
+    "raftctl/resources/systemd/keeper.sh",
+    "units/raftctl.service",
+    "LICENSE",
+)
 
 
 def archive(*, compiled: bool) -> bytes:
@@ -71,7 +77,7 @@ def archive(*, compiled: bool) -> bytes:
             {
                 f"{name}c": _byte_code(name, source)
                 for name, source in members.items()
-                if name.startswith("raftctl/")
+                if name.startswith("raftctl/") and name.endswith(".py")
             }
         )
     buffer = io.BytesIO()

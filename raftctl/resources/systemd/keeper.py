@@ -1,8 +1,9 @@
 """The keeper, which stops the units if raftctl cannot (P6.4), by `failover/units/keeper_terms.py`.
 
 It runs as the transient unit SERVICE-lease.service, so it shares neither raftctl's control group nor its
-fate, and needs no installed file that an upgrade or a rollback could leave outdated. It is a shell script,
-because Python can take seconds to start, or to be read back from swap, on the host where it is needed.
+fate, and needs no installed file that an upgrade or a rollback could leave outdated. It is a shell script
+(`keeper.sh`), because Python can take seconds to start, or to be read back from swap, on the host where it is
+needed.
 """
 
 from __future__ import annotations
@@ -34,131 +35,31 @@ from raftctl.storage.incidents import Incidents
 from raftctl.util import codec
 from raftctl.util.event_loop import Timer
 from raftctl.util.fs import reason, write_atomic
+from raftctl.util.installation import read_resource
 from raftctl.util.quantities import SECOND
 
 CHECK_NS = 5 * SECOND
 _DEMOTE = "demote.sh"
 
-# It runs in the directory of the terms. `stop_at` and `kill_at` are those of `Terms`.
-SCRIPT = rf"""# Written by raftctl. Stops the managed units if raftctl is frozen; see: raftctl help frozen
-set -fu
-exec 3<> alive
-BUSY=activating,active,reloading,deactivating
-
-seconds() {{ seconds=$(($1 / 100)).$(($1 / 10 % 10))$(($1 % 10)); }}
-nap() {{ seconds "$1"; sleep "$seconds" || exit; }}
-
-load() {{
-    # A container may fake /proc/uptime, but not the start time of a new process. The clock is read first, so
-    # that a stall of this script cannot make the terms look old.
-    now=$(read -r stat < /proc/self/stat && set -- $stat && echo "${{22}}") || exit
-    line= again=-
-    until [ "$line" = "$again" ]; do  # a write may tear what is read
-        again=$line
-        [ -s terms ] || exit 0
-        {{ read -r line; read -r first; }} < terms
-    done
-    set -- $line
-    times="$2 $3"
-    poll=$(($4 < 40 ? 10 : $4 > 240 ? 60 : $4 / 4))
-    stop_at=$(($2 + $5 > $3 ? $2 + $5 : $3))
-    kill_at=$(($2 + $4 > $3 ? $2 + $4 : $3))
-}}
-
-is_due() {{ [ -n "$first" ] && [ "$now" -ge "$stop_at" ]; }}
-
-# Any other flag belongs to a pause, an emergency start, or a release that does not renew the terms.
-is_leased() {{ [ ! -e ../allow-start ] || [ "$(stat -c %s ../allow-start)" = {FlagState.LEASED.value} ]; }}
-
-groups() {{ sed -e 1d -e '/^$/,$d' -e '/^{DATABASE}$/d' terms; }}
-
-# This does not wait for the units, as no later moment is sure to be in time. Its output goes through a pipe,
-# so that a stuck journal cannot block it.
-demote() {{
-    while sed '/^$/,$d' terms | grep -qx {DATABASE} && load && is_due; do
-        said=$(sh {_DEMOTE} 2>&1) && return
-        echo "<3>demote has failed: $said" &
-        nap 100
-    done
-}}
-
-stop_in_order() {{
-    # While raftctl or the host is stopping, an ordered job would wait for raftctl.
-    case $(systemctl show --property=Job --value -- "$SERVICE") in
-        "" | 0) mode=replace ;;
-        *) mode=ignore-dependencies ;;
-    esac
-    groups | while read -r group && load && is_due && is_leased && [ "$now" -lt "$kill_at" ]; do
-        seconds $((kill_at - now))
-        timeout "$seconds" systemctl stop --job-mode=$mode -- $group < /dev/null
-    done
-}}
-
-# systemctl names the units that have no process. The others go to `Incidents`, once for each deadline.
-kill_units() {{
-    why=$1
-    shift
-    missed=$(systemctl kill --signal=KILL --fail -- "$@" 2>&1) ||
-        case $missed in *"kill unit "*) ;; *) return ;; esac
-    [ "$times" != "$recorded" ] || return
-    recorded=$times
-    # The disk may be what has frozen raftctl.
-    for unit; do
-        case $unit in *"*"*) continue ;; esac
-        case $missed in *" $unit: "*) continue ;; esac
-        printf '%s %s %s\n' "$(date +%s)" "$unit" "$why" >> "$KILLED" && sync "$KILLED" "${{KILLED%/*}}"
-    done &
-}}
-
-# Succeeds once the units are down. Killing umount or ExecStopPost= would leave behind what they remove.
-kill_all() {{
-    units=$(groups)
-    [ -n "$units" ] || return
-    busy=$(systemctl list-units --plain --no-legend --full --state=$BUSY -- $units) || return
-    cleaning=$(echo "$busy" | while read -r unit _ _ state _; do
-        [ "$state" != stop-post ] || printf ' %s ' "$unit"
-    done)
-    set --
-    for unit in $units; do
-        case $unit in *.mount) continue ;; esac
-        case $cleaning in *" $unit "*) continue ;; esac
-        set -- "$@" "$unit"
-    done
-    [ $# = 0 ] || kill_units "{KillReason.FROZEN_DAEMON.value}" "$@"
-    systemctl stop --no-block --job-mode=ignore-dependencies -- $units
-    [ -z "$busy" ]
-}}
-
-stopped= finished= recorded=
-while load; do
-    if [ -z "$first" ] || [ "$times" = "$finished" ]; then
-        nap $((4 * poll))
-    elif ! is_due; then
-        # A RELEASE may bring the deadline forward at any time.
-        nap $((stop_at - now < poll ? stop_at - now : poll))
-    elif ! is_leased; then
-        finished=$times
-    elif [ "$times" != "$stopped" ]; then
-        stopped=$times
-        printf 1 1<> terms
-        rm -f ../allow-start
-        demote &
-        # The journal may be as stuck as raftctl is.
-        echo "<4>the lease has ended, and $SERVICE has not stopped its units; stopping them" &
-        [ "$now" -ge "$kill_at" ] || stop_in_order
-    elif [ "$now" -lt "$kill_at" ]; then
-        nap $((kill_at - now < poll ? kill_at - now : poll))
-    elif kill_all; then
-        finished=$times
-    else
-        nap "$poll"
-    fi
-done
-"""
-
 
 def unit_name(service_name: str) -> str:
     return f"{service_name}-lease.service"
+
+
+def read_script() -> bytes:
+    return read_resource("resources/systemd/keeper.sh")
+
+
+def script_environment(service_name: str, data_dir: str) -> dict[str, str]:
+    """Return the variables of `keeper.sh`. A database's agent inherits them, hence the prefix."""
+    return {
+        "SERVICE": f"{service_name}.service",
+        "KILLED": Incidents(data_dir).kills_path,
+        "KEEPER_LEASED_SIZE": str(FlagState.LEASED.value),
+        "KEEPER_DATABASE": DATABASE,
+        "KEEPER_DEMOTE": _DEMOTE,
+        "KEEPER_KILL_REASON": KillReason.FROZEN_DAEMON.value,
+    }
 
 
 def start_command(service_name: str, directory: str, data_dir: str) -> tuple[str, ...]:
@@ -171,8 +72,7 @@ def start_command(service_name: str, directory: str, data_dir: str) -> tuple[str
         "--collect",
         f"--unit={unit_name(service_name)}",
         f"--description=Stops the units of {service_name}.service if it freezes",
-        f"--setenv=SERVICE={service_name}.service",
-        f"--setenv=KILLED={Incidents(data_dir).kills_path}",
+        *(f"--setenv={name}={text}" for name, text in script_environment(service_name, data_dir).items()),
         f"--property=WorkingDirectory={directory}",
         f"--property=SyslogIdentifier={service_name}-lease",
         # It must outlast raftctl in a shutdown, and in a change to another target.
@@ -217,6 +117,7 @@ class KeeperUnit:
         self._service = context.config.service_name
         self._file = LeaseFile(context.config)
         self._pipe = os.path.join(self._file.directory, "alive")
+        self._script = read_script()  # now, because an upgrade may replace the program's file
         self._timer = Timer()
         self._process: HookProcess | None = None
         self._failure = ""  # why the keeper is not running, if the next check finds that
@@ -297,8 +198,8 @@ class KeeperUnit:
         with contextlib.suppress(FileExistsError):
             os.mkfifo(self._pipe, 0o600)
         path = os.path.join(self._file.directory, "keeper.sh")
-        with open(f"{path}.new", "w", encoding="utf-8") as file:
-            file.write(SCRIPT)
+        with open(f"{path}.new", "wb") as file:
+            file.write(self._script)
         os.rename(f"{path}.new", path)
         self._process = HookProcess(self._context.loop, lambda line: None, finished)
         command = start_command(self._service, self._file.directory, self._context.config.data_dir)

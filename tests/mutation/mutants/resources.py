@@ -48,7 +48,7 @@ MUTANTS = (
     ),
     Mutant(
         "keeper_sleeps_until_a_distant_deadline",
-        "resources/systemd/keeper.py",
+        "resources/systemd/keeper.sh",
         "nap $((kill_at - now < poll ? kill_at - now : poll))",
         "nap $((kill_at - now))",
         ("unit resources/systemd/keeper",),
@@ -296,7 +296,7 @@ MUTANTS = (
     # --- P10: a host's database is promoted only under its claim, and discards nothing unsaved
     Mutant(
         "keeper_does_not_demote",
-        "resources/systemd/keeper.py",
+        "resources/systemd/keeper.sh",
         "&& load && is_due; do",
         "&& false; do",
         ("unit resources/systemd/keeper",),

@@ -230,7 +230,7 @@ def _write_runtime_files(node, host, cleanup):
         flag = guards.StartFlag(name)
         flag.is_leased = name == "raftctl"
         assert flag.allow("app.target") == ""
-    Path(write_terms(node).directory, "keeper.sh").write_text(keeper.SCRIPT)
+    Path(write_terms(node).directory, "keeper.sh").write_bytes(keeper.read_script())
     emergency.write(DATA_DIR, host.emergency)
     node_record._write_record(node, cleanup)
 

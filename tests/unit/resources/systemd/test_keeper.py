@@ -4,6 +4,7 @@ import contextlib
 import errno
 import logging
 import os
+import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -28,6 +29,7 @@ from raftctl.util import clock
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
 
+SCRIPT = Path(keeper.__file__).with_suffix(".sh")
 MOUNT = r"srv-my\x2ddata.mount"
 GROUPS = (("app.service", "ftp@*.service"), (MOUNT,))
 ALL = f"app.service ftp@*.service {MOUNT}"
@@ -73,10 +75,14 @@ class Machine:
         (self.directory / "sleep").write_text('#!/bin/sh\necho "$1" >> "$0.log"\nexec /bin/sleep 0.01\n')
         (self.directory / "sleep").chmod(0o755)
         (self.directory / "sleep.log").touch()
-        environment = {"PATH": f"{self.directory}:{os.environ['PATH']}", "SERVICE": "raftctl.service"}
-        environment["KILLED"] = Incidents(str(self.directory)).kills_path
-        argv = ["/bin/sh", "-c", keeper.SCRIPT]
-        self.process = subprocess.Popen(argv, cwd=self.file.directory, env=environment)
+        self.process = self.run_shell(SCRIPT.read_text())
+
+    def run_shell(self, script, **options):
+        environment = keeper.script_environment("raftctl", str(self.directory))
+        environment["PATH"] = f"{self.directory}:{os.environ['PATH']}"
+        return subprocess.Popen(
+            ["/bin/sh", "-c", script], cwd=self.file.directory, env=environment, **options
+        )
 
     def calls(self):
         """Return the commands so far, once the script has had time for more."""
@@ -96,6 +102,33 @@ def machine(tmp_path, monkeypatch):
     if made.process:
         made.process.kill()
         made.process.wait()
+
+
+@pytest.mark.skipif(not shutil.which("shellcheck"), reason="shellcheck is not installed")
+def test_shellcheck_finds_nothing_wrong_with_the_script():
+    done = subprocess.run(["shellcheck", "--norc", SCRIPT], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout + done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("lease_end_s", "silent_at_s", "kill_after_s", "stop_at_s", "kill_at_s"),
+    [
+        (100, 90, 6, 100.5, 106),
+        (100, 103, 6, 103, 106),
+        (100, 110, 6, 110, 110),
+        (100, 0, 60, 101, 160),
+        (100, 100, 0, 100, 100),
+    ],
+)
+def test_p6_the_script_and_the_simulator_have_the_same_deadlines(
+    machine, lease_end_s, silent_at_s, kill_after_s, stop_at_s, kill_at_s
+):
+    terms = Terms(lease_end_s * SECOND, silent_at_s * SECOND, kill_after_s * SECOND, GROUPS)
+    machine.file.update(machine.file.read(), terms)
+    functions, _ = SCRIPT.read_text().split("\nwhile load; do\n")
+    shell = machine.run_shell(f'{functions}\nload; echo "$stop_at $kill_at"', stdout=subprocess.PIPE)
+    assert [int(ticks) / 100 for ticks in shell.communicate()[0].split()] == [stop_at_s, kill_at_s]
+    assert (terms.stop_at_ns / SECOND, terms.kill_at_ns / SECOND) == (stop_at_s, kill_at_s)
 
 
 @pytest.mark.slow
@@ -180,7 +213,7 @@ def test_the_keeper_leaves_the_stop_to_a_supervisor_that_renews_the_terms(machin
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [0, 1], ids=["by hand", "pause, emergency start or 1.6.19"])
+@pytest.mark.parametrize("size", [0, 1], ids=["by hand", "pause or emergency start"])
 def test_the_keeper_leaves_units_alone_that_do_not_depend_on_the_lease(machine, size):
     machine.flag.write_bytes(bytes(size))
     machine.publish(-KILL_AFTER, -SECOND)

@@ -1,0 +1,119 @@
+#!/bin/sh
+# Written by raftctl. Stops the managed units if raftctl is frozen; see: raftctl help frozen
+# It runs in the directory of the terms. stop_at and kill_at are those of the class Terms.
+# shellcheck disable=SC2086  # lists of units are split into words, and -f turns patterns off
+set -fu
+# Fail now rather than at the deadline.
+: "$SERVICE" "$KILLED" "$KEEPER_LEASED_SIZE" "$KEEPER_DATABASE" "$KEEPER_DEMOTE" "$KEEPER_KILL_REASON"
+exec 3<> alive
+BUSY=activating,active,reloading,deactivating
+
+seconds() { seconds=$(($1 / 100)).$(($1 / 10 % 10))$(($1 % 10)); }
+nap() { seconds "$1"; sleep "$seconds" || exit; }
+
+load() {
+    # A container may fake /proc/uptime, but not the start time of a new process. The clock is read first, so
+    # that a stall of this script cannot make the terms look old.
+    now=$(read -r stat < /proc/self/stat && set -- $stat && echo "${22}") || exit
+    line='' again=-
+    until [ "$line" = "$again" ]; do  # a write may tear what is read
+        again=$line
+        [ -s terms ] || exit 0
+        { read -r line; read -r first; } < terms
+    done
+    set -- $line
+    times="$2 $3"
+    poll=$(($4 < 40 ? 10 : $4 > 240 ? 60 : $4 / 4))
+    stop_at=$(($2 + $5 > $3 ? $2 + $5 : $3))
+    kill_at=$(($2 + $4 > $3 ? $2 + $4 : $3))
+}
+
+is_due() { [ -n "$first" ] && [ "$now" -ge "$stop_at" ]; }
+
+# Any other flag belongs to a pause, an emergency start, or a release that does not renew the terms.
+is_leased() { [ ! -e ../allow-start ] || [ "$(stat -c %s ../allow-start)" = "$KEEPER_LEASED_SIZE" ]; }
+
+groups() { sed -e 1d -e '/^$/,$d' -e "/^$KEEPER_DATABASE\$/d" terms; }
+
+# This does not wait for the units, as no later moment is sure to be in time. Its output goes through a pipe,
+# so that a stuck journal cannot block it.
+demote() {
+    while sed '/^$/,$d' terms | grep -qx "$KEEPER_DATABASE" && load && is_due; do
+        said=$(sh "$KEEPER_DEMOTE" 2>&1) && return
+        echo "<3>demote has failed: $said" &
+        nap 100
+    done
+}
+
+stop_in_order() {
+    # While raftctl or the host is stopping, an ordered job would wait for raftctl.
+    case $(systemctl show --property=Job --value -- "$SERVICE") in
+        "" | 0) mode=replace ;;
+        *) mode=ignore-dependencies ;;
+    esac
+    groups | while read -r group && load && is_due && is_leased && [ "$now" -lt "$kill_at" ]; do
+        seconds $((kill_at - now))
+        timeout "$seconds" systemctl stop --job-mode=$mode -- $group < /dev/null
+    done
+}
+
+# systemctl names the units that have no process. The others go to `Incidents`, once for each deadline.
+kill_units() {
+    why=$1
+    shift
+    missed=$(systemctl kill --signal=KILL --fail -- "$@" 2>&1) ||
+        case $missed in *"kill unit "*) ;; *) return ;; esac
+    [ "$times" != "$recorded" ] || return
+    recorded=$times
+    # The disk may be what has frozen raftctl.
+    for unit; do
+        case $unit in *"*"*) continue ;; esac
+        case $missed in *" $unit: "*) continue ;; esac
+        printf '%s %s %s\n' "$(date +%s)" "$unit" "$why" >> "$KILLED" && sync "$KILLED" "${KILLED%/*}"
+    done &
+}
+
+# Succeeds once the units are down. Killing umount or ExecStopPost= would leave behind what they remove.
+kill_all() {
+    units=$(groups)
+    [ -n "$units" ] || return
+    busy=$(systemctl list-units --plain --no-legend --full --state=$BUSY -- $units) || return
+    cleaning=$(echo "$busy" | while read -r unit _ _ state _; do
+        [ "$state" != stop-post ] || printf ' %s ' "$unit"
+    done)
+    set --
+    for unit in $units; do
+        case $unit in *.mount) continue ;; esac
+        case $cleaning in *" $unit "*) continue ;; esac
+        set -- "$@" "$unit"
+    done
+    [ $# = 0 ] || kill_units "$KEEPER_KILL_REASON" "$@"
+    systemctl stop --no-block --job-mode=ignore-dependencies -- $units
+    [ -z "$busy" ]
+}
+
+stopped='' finished='' recorded=''
+while load; do
+    if [ -z "$first" ] || [ "$times" = "$finished" ]; then
+        nap $((4 * poll))
+    elif ! is_due; then
+        # A RELEASE may bring the deadline forward at any time.
+        nap $((stop_at - now < poll ? stop_at - now : poll))
+    elif ! is_leased; then
+        finished=$times
+    elif [ "$times" != "$stopped" ]; then
+        stopped=$times
+        printf 1 1<> terms
+        rm -f ../allow-start
+        demote &
+        # The journal may be as stuck as raftctl is.
+        echo "<4>the lease has ended, and $SERVICE has not stopped its units; stopping them" &
+        [ "$now" -ge "$kill_at" ] || stop_in_order
+    elif [ "$now" -lt "$kill_at" ]; then
+        nap $((kill_at - now < poll ? kill_at - now : poll))
+    elif kill_all; then
+        finished=$times
+    else
+        nap "$poll"
+    fi
+done
