@@ -71,10 +71,8 @@ class Ledger:
         self._histories = itertools.count(1)
         self.counts: collections.Counter[str] = collections.Counter()
         self.tenure: _Tenure | None = None
-        self.nomination: tuple[int, Database | None] = (
-            0,
-            None,
-        )  # the latest takeover record, and whose it is
+        # The latest takeover record, and whose it is.
+        self.nomination: tuple[int, Database | None] = (0, None)
         self.heirs: set[Database] = set()  # those that an emergency start has promoted since `tenure` began
         self.live: list[Entry] = []  # the writes that the next primary should have
         self._served_ns = 0  # for how long primaries have accepted writes
@@ -218,9 +216,8 @@ class Ledger:
         if tenure and tenure.database is database and not tenure.is_closed:
             tenure.is_switchover = False
         elif tenure and self.nomination[0] > tenure.record and self.nomination[1] is database:
-            tenure.is_switchover = (
-                False  # from its nomination on, the successor is the primary that has failed
-            )
+            # From its nomination on, the successor is the primary that has failed.
+            tenure.is_switchover = False
 
     def observe(self, process: Process, status: NodeStatus) -> None:
         """Follow the takeover records. Until the last primary's is closed, a fault makes a failover."""

@@ -183,7 +183,7 @@ MUTANTS = (
         '            return _exec_command(argv, json.loads(text or b"{}"))',
         ("unit cli/process",),
     ),
-    # --- P10: a host's database is promoted only under its claim, and discards nothing unsaved
+    # --- P10: a host's database is promoted only under its nomination, and discards nothing unsaved
     Mutant(
         "emergency_start_leaves_no_mark",
         "cli/cluster/emergency_database.py",

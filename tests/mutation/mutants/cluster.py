@@ -1446,7 +1446,7 @@ MUTANTS = (
     ),
     # --- P10: a replicated database is promoted only with current data
     Mutant(
-        "record_opens_without_a_claim",
+        "record_opens_without_a_nomination",
         "cluster/leadership/takeover.py",
         "if leadership.needs_nomination and is_open and not self.is_opening(record, leadership):",
         "if False:",
@@ -1593,7 +1593,7 @@ MUTANTS = (
         ("unit cluster/database/manual_promotion",),
     ),
     Mutant(
-        "record_outlasts_a_takeover_without_a_claim",
+        "record_outlasts_a_takeover_without_a_nomination",
         "cluster/database/primary_store.py",
         "store.takeover and store.takeover.index > revision + 1",
         "False",

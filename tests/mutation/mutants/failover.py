@@ -829,9 +829,9 @@ MUTANTS = (
         "return True",
         ("unit failover/controller",),
     ),
-    # --- P10: a host's database is promoted only under its claim, and discards nothing unsaved
+    # --- P10: a host's database is promoted only under its nomination, and discards nothing unsaved
     Mutant(
-        "promote_runs_without_a_claim",
+        "promote_runs_without_a_nomination",
         "failover/database/scheduler.py",
         "not 0 < self._view.record == call.record",
         "False",

@@ -293,7 +293,7 @@ MUTANTS = (
         "",
         ("unit resources/systemd/driver",),
     ),
-    # --- P10: a host's database is promoted only under its claim, and discards nothing unsaved
+    # --- P10: a host's database is promoted only under its nomination, and discards nothing unsaved
     Mutant(
         "keeper_does_not_demote",
         "resources/systemd/keeper.sh",
