@@ -99,4 +99,4 @@ def as_list(table: str) -> str:
     """Return a table as a Markdown list with one item for each row, whose cells follow their headers."""
     header, *body = rows(table)
     cells = ([f"{name}: {cell}" for name, cell in zip(header, row) if cell] for row in body)
-    return "\n".join(f"- {term}" + "\\\n  " * bool(rest) + "\n\n  ".join(rest) for term, *rest in cells)
+    return "\n".join(f"- {term}" + ("\\\n  " if rest else "") + "\n\n  ".join(rest) for term, *rest in cells)

@@ -17,6 +17,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from typing import Any, BinaryIO
 
+# `deploy` sets this private variable for the commands that it runs. Their messages are then lines of JSON.
+DEPLOY_VARIABLE = "_RAFTCTL_FOR_DEPLOY"
+# The topics of messages that `deploy` may leave out: the details and next steps for an operator who does each
+# step by hand, and how to undo a change.
+BY_HAND = "by hand"
+UNDO = "undo"
+
 
 def write(data: bytes | bytearray) -> None:
     """Write and flush `data` to standard output. Raises `OutcomeUnknown` if that fails.
@@ -48,9 +55,6 @@ def write(data: bytes | bytearray) -> None:
 
 def write_all(parts: Iterable[bytes]) -> None:
     """Like `write` for the concatenation of `parts`, but without holding it all in memory."""
-    # After freeing this block, glibc reuses the memory of smaller ones instead of mapping it each time; see
-    # M_MMAP_THRESHOLD in mallopt(3). That saves a third of the time for large values.
-    bytes(1 << 24)
     held = bytearray()
     for part in parts:
         held += part
@@ -123,7 +127,13 @@ def not_written(path: str, error: OSError, hint: str = "") -> RaftctlError:
     return UsageError(f"{message}; {hint}" if hint else message)
 
 
-def line(text: str) -> None:
+def is_for_deploy() -> bool:
+    return DEPLOY_VARIABLE in os.environ
+
+
+def line(text: str, topic: str = "") -> None:
+    if topic and is_for_deploy():
+        text = json_text({"message": text, "topic": topic})
     write(text.encode("utf-8", "surrogateescape") + b"\n")
 
 
@@ -177,13 +187,19 @@ def is_terminal() -> bool:
     return sys.stdout is not None and sys.stdout.isatty()
 
 
-def report(text: str) -> None:
-    """Write `raftctl: text` to standard error as a single line. Never raises."""
+def report(text: str, topic: str = "", *, cause: str = "") -> None:
+    """Write `raftctl: text` to standard error as a single line. Never raises.
+
+    `topic`, and the `cause` of an error that ends the command, are only for `deploy`.
+    """
     if sys.stderr is None:
         return
     escaped = escape(" ".join(text.split("\n")), "\\\t")
+    shown = f"raftctl: {escaped}"
+    if is_for_deploy():
+        shown = json_text({"message": escaped, "topic": topic, "cause": cause})
     try:
-        sys.stderr.buffer.write(f"raftctl: {escaped}\n".encode("utf-8", "backslashreplace"))
+        sys.stderr.buffer.write(f"{shown}\n".encode("utf-8", "backslashreplace"))
         sys.stderr.buffer.flush()
     except OSError:
         silence(2)

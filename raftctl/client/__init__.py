@@ -30,6 +30,8 @@ from raftctl.util.errors import (
     OutcomeUnknown,
     RaftctlError,
     Unreachable,
+    full_text,
+    join_clauses,
 )
 
 if TYPE_CHECKING:
@@ -87,6 +89,9 @@ class NothingChanged(RaftctlError):
         self.code: str | None = reply.code.value if reply else None
         self.reason: str | None = reply.reason if reply else None
         self.hint = reply.hint if reply else ""
+
+    def __str__(self) -> str:
+        return join_clauses(self.cause, self.outcome)
 
 
 class Unavailable(NothingChanged):
@@ -265,11 +270,11 @@ class Client:
         try:
             return connection.call(action, request, daemon_timeout_s=self.timeout)
         except DaemonUnreachable as error:
-            explained = Unreachable(self._daemon.explain(str(error), error.cause))
+            explained = Unreachable(self._daemon.explain(str(error), error.failure))
             raise (NothingChanged if error.is_access_problem else Unavailable)(explained) from None
         except CommandError as error:
             if error.code is ErrorCode.UNKNOWN_OUTCOME and Trait.READ_ONLY not in action.traits:
-                raise OutcomeUnknown(f"{error}; {error.hint}") from None
+                raise OutcomeUnknown(full_text(error)) from None
             if error.code is ErrorCode.COMPARE_FAILED:
                 raise CompareFailed(error) from None
             raise (Unavailable if error.code in _TRANSIENT else NothingChanged)(error) from None

@@ -135,7 +135,7 @@ class Daemon(NamedTuple):
             with self.client(timeout_s + GRACE_S) as client:
                 yield client
         except DaemonUnreachable as error:
-            raise DaemonUnreachable(self.explain(str(error), error.cause), error.cause) from None
+            raise DaemonUnreachable(self.explain(str(error), error.failure), error.failure) from None
 
     def explain(self, problem: str, cause: ConnectFailure) -> str:
         """Add a hint to `problem`, or replace it if the node's supervisor is running."""
@@ -203,7 +203,7 @@ def _probe(daemon: Daemon, timeout_s: float) -> tuple[_Rank, str]:
         return _Rank.RESPONDING, ""
     except RaftctlError as error:
         # A node that times out may just be busy, and could serve a request with a longer timeout.
-        timed_out = isinstance(error, DaemonUnreachable) and error.cause is ConnectFailure.TIMEOUT
+        timed_out = isinstance(error, DaemonUnreachable) and error.failure is ConnectFailure.TIMEOUT
         return (_Rank.BUSY if timed_out else _Rank.DOWN), ""
     cluster = "" if state.state == node_states.UNINITIALIZED else state.cluster_id
     return (_Rank.IN_CLUSTER if cluster else _Rank.RESPONDING), cluster

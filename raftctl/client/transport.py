@@ -52,14 +52,14 @@ class ConnectFailure(enum.Enum):
 class DaemonUnreachable(Unreachable):
     """No usable reply arrived, and nothing was changed."""
 
-    def __init__(self, message: str, cause: ConnectFailure) -> None:
+    def __init__(self, message: str, failure: ConnectFailure) -> None:
         super().__init__(message)
-        self.cause = cause
+        self.failure = failure
 
     @property
     def is_access_problem(self) -> bool:
         """True if this user may not connect, so the daemon may well be running."""
-        return self.cause is ConnectFailure.DENIED
+        return self.failure is ConnectFailure.DENIED
 
 
 # Errno of a failed connect → cause. If endpoints fail differently, the earlier entry wins.

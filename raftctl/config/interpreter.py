@@ -52,7 +52,9 @@ _LAUNCHERS = ("busybox", "env")
 # `su -c` does not.
 _DELEGATES = ("docker", "docker-compose", "kubectl", "podman", "runuser", "setpriv", "ssh", "su")
 _SUDO_USER_OPTION = re.compile("-[a-zA-Z]*u|--user")
-_IS_UTF16 = "it is saved as UTF-16; save it as UTF-8 without a byte order mark, and with Unix line endings"
+# Each is a cause and its fix.
+_IS_UTF16 = "it is saved as UTF-16", "save it as UTF-8 without a byte order mark, and with Unix line endings"
+_HAS_CR = "its lines end with CR, which a shell takes for text", "save it with Unix line endings"
 
 
 class NoInterpreter(ValueError):
@@ -120,8 +122,8 @@ def is_executable_script(path: str, may_open: Callable[[str], bool]) -> bool:
 
 def find_garbled(
     argv: Sequence[str], search_path: str | None, may_open: Callable[[str], bool]
-) -> Iterator[tuple[str, str]]:
-    """Yield each script of `argv` that is saved in a form that breaks it, and why. See `executed_files`."""
+) -> Iterator[tuple[str, str, str]]:
+    """Yield each of the `executed_files` that is saved in a form that breaks it, the cause and the fix."""
     files = executed_files(argv[0], argv[1:], search_path, may_open)
     files += filter(_SCRIPT_NAME.fullmatch, wrapped_files(argv, search_path, may_open))
     if any(_program_name(word) == "perl" for word in argv):
@@ -129,10 +131,10 @@ def find_garbled(
     for path in dict.fromkeys(files):
         head = _peek(path, may_open)
         if _is_utf16(head):
-            yield path, _IS_UTF16
+            yield path, *_IS_UTF16
         # `read_interpreter` refuses this in the program itself. Later lines may need a CR, as in a request.
         elif path != argv[0] and path.endswith((".sh", ".bash")) and b"\r" in head.split(b"\n")[0]:
-            yield path, "its lines end with CR, which a shell takes for text; save it with Unix line endings"
+            yield path, *_HAS_CR
 
 
 def _peek(path: str, may_open: Callable[[str], bool]) -> bytes:
@@ -288,5 +290,5 @@ def script_argv(script: str, arguments: list[str], search_path: str | None = Non
         return [script] + arguments
     if not argv:
         is_utf16 = _is_utf16(_read_head(script))
-        raise ValueError(_IS_UTF16 if is_utf16 else "it is not executable; fix it with chmod +x")
+        raise ValueError("; ".join(_IS_UTF16) if is_utf16 else "it is not executable; fix it with chmod +x")
     return argv + [script] + arguments

@@ -7,8 +7,10 @@ spellings of one key, and control characters in strings. Syntax errors get our o
 
 from __future__ import annotations
 
+import io
 import json
 import os
+import re
 import stat
 
 from raftctl.config.spelling import fold
@@ -61,7 +63,7 @@ def read_object(path: str) -> dict[str, Any]:
         line = error.object[: error.start].count(b"\n") + 1
         where = f"line {line} (byte {error.start})"
         raise UsageError(f"{path}: {where} is not valid {error.encoding.upper()}") from None
-    text = "\n".join(map(_blank_comment, text.split("\n" if "\n" in text else "\r")))
+    text = _blank_comments(io.StringIO(text, newline=None).read())
     if not text.strip():
         raise UsageError(f"{path}: file is empty; a minimal configuration is {_MINIMAL_CONFIG}")
     try:
@@ -74,18 +76,9 @@ def read_object(path: str) -> dict[str, Any]:
     return value
 
 
-def _blank_comment(line: str) -> str:
-    """Replace a `//` comment with spaces, so that errors keep their positions. A string never spans lines."""
-    in_string = False
-    characters = enumerate(line)
-    for column, character in characters:
-        if character == '"':
-            in_string = not in_string
-        elif in_string and character == "\\":
-            next(characters, None)
-        elif not in_string and line.startswith("//", column):
-            return line[:column].ljust(len(line))
-    return line
+def _blank_comments(text: str) -> str:
+    """Replace each `//` comment with spaces, so that errors keep their positions. Strings are skipped."""
+    return re.sub(r'("(?:[^"\\\n]|\\.)*"?)|//.*', lambda found: found[1] or " " * len(found[0]), text)
 
 
 def _check_strings(path: str, value: Any) -> None:

@@ -65,6 +65,7 @@ class Cause(NamedTuple):
     subject: str = ""
     detail: str = ""
     output: str = ""
+    was_killed: bool = False  # a signal has ended a unit's main process
 
 
 _TEXTS = {

@@ -12,15 +12,12 @@ from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.database.scheduler import NOT_PROMOTED
 from raftctl.failover.model import Call, Now, Op
-from raftctl.failover.units.status import UnitStatus, result_text
 from raftctl.util.quantities import SECOND
 
 # systemd considers most services started once it has forked them. So a unit's start lasts until it has stayed
 # up this long.
 STARTUP_NS = 10 * SECOND
 _FAILURES = (Reason.RESOURCE_FAILED, Reason.SCRIPT_FAILED, Reason.RESTARTED)
-# This is more likely a test of the failover than a fault of the host.
-_KILLED = result_text(UnitStatus(result="signal"))
 
 
 class StartVerdict(NamedTuple):
@@ -66,7 +63,8 @@ class StartTracker:
 
     def _on_failures(self, name: str, causes: Sequence[Cause]) -> None:
         for cause in causes if name in self._starts else ():
-            if cause.reason in _FAILURES and cause.detail != _KILLED and cause not in NOT_PROMOTED:
+            # A kill is more likely a test of the failover than a fault of the host.
+            if cause.reason in _FAILURES and not cause.was_killed and cause not in NOT_PROMOTED:
                 start = self._starts[name]
                 self._starts[name] = start._replace(verdict=start.verdict._replace(cause=cause))
 

@@ -114,6 +114,9 @@ class CommandError(errors.RaftctlError):
         self.revision = revision
         self.is_member = is_member
 
+    def __str__(self) -> str:
+        return errors.join_clauses(self.cause, self.outcome)
+
     def as_object(self) -> dict[str, object]:
         """Return the "error" member of the reply."""
         record = _ErrorObject(self.code, self.message, self.hint, self.reason, self.revision, self.is_member)

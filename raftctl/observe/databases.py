@@ -16,6 +16,8 @@ from raftctl.failover.database.rules import (
     ReplicationStatus,
     ServerDatabase,
     UnfitReason,
+    Verb,
+    VerbError,
 )
 from raftctl.observe.problems import Problem, ProblemCode, join_names
 from raftctl.observe.report import DatabaseRow, MemberRow, ReplicationSummary
@@ -34,6 +36,7 @@ def to_row(server: ServerDatabase, unix_time: float, *, with_output: bool) -> Da
     is_up = position.role is not DatabaseRole.DOWN
     # Its distance from the last sample says nothing if the primary has gone on unseen.
     has_lag = is_up and server.unfit is not UnfitReason.UNWATCHED
+    error = report.error if with_output else VerbError.decode(report.error)._replace(output="").encode()
     return DatabaseRow(
         role=position.role,
         history=position.history,
@@ -45,8 +48,7 @@ def to_row(server: ServerDatabase, unix_time: float, *, with_output: bool) -> Da
         activity=report.activity,
         activity_ms=max(int((unix_time - report.since) * 1000), 0) if is_active else None,
         last_line=(report.progress or None) if with_output else None,
-        # The form is "VERB: STATUS: OUTPUT".
-        error=": ".join(report.error.split(": ")[: None if with_output else 2]) or None,
+        error=error or None,
         saved=report.saved,
         offer=server.offer,
     )
@@ -130,11 +132,11 @@ def find_problems(
     """Yield each database's problems. `is_stuck`: `explain_no_primary` already says why they are unfit."""
     databases = [(row.name, row.database) for row in members if row.database]
     # A failed `position` makes the database unfit, and `follow` is retried only while there is a primary.
-    covered = ("position:", "follow:") if is_stuck else ("position:",)
+    covered = (Verb.POSITION.value, Verb.FOLLOW.value) if is_stuck else (Verb.POSITION.value,)
     is_alone = summary.serving and not any(database.can_take_over for _, database in databases)
     for name, database in databases:
         effect = "; no other host could take over" if is_alone and database.unfit else ""
-        if database.error and not database.error.startswith(covered):
+        if database.error and VerbError.decode(database.error).verb not in covered:
             yield Problem(ProblemCode.DATABASE_FAILED, name, detail=database.error + effect)
         elif (database.activity_ms or 0) >= _COPY_MS:
             yield Problem(ProblemCode.DATABASE_COPYING, name, detail=_describe_activity(database) + effect)

@@ -126,7 +126,8 @@ def _add_header(
     header = _add(body, "header")
     if verdict:
         _add_with_icon(header, "p", f"verdict {icon}", icon, verdict)
-    _add(header, "h1", " ".join(["error"] * is_error + ["long"] * (len(headline) > SHORT_HEADLINE)), headline)
+    classes = ("error" if is_error else "", "long" if len(headline) > SHORT_HEADLINE else "")
+    _add(header, "h1", " ".join(filter(None, classes)), headline)
     for fact in filter(None, facts):
         _add(header, "p", "facts", fact)
 

@@ -31,20 +31,22 @@ class _Cycle(NamedTuple):
     is_certain: bool
 
     @property
-    def text(self) -> str:
-        return (
+    def hazard(self) -> Hazard:
+        return Hazard(
+            self.lines,
             f"{self.unit} is indirectly ordered after raftctl, so a shutdown can hang in an ordering cycle, "
-            f"without a failover; on each host, remove {self.lines}, then run systemctl daemon-reload and "
-            "raftctl apply; see: raftctl help order"
+            "without a failover",
+            f"on each host, remove {self.lines}, then run systemctl daemon-reload and raftctl apply; see: "
+            "raftctl help order",
         )
 
 
 def check_certain(site: Site) -> Iterator[Hazard]:
-    return (Hazard(cycle.lines, cycle.text) for cycle in _find_cycles(site) if cycle.is_certain)
+    return (cycle.hazard for cycle in _find_cycles(site) if cycle.is_certain)
 
 
 def check_possible(site: Site) -> Iterator[str]:
-    return (cycle.text for cycle in _find_cycles(site) if not cycle.is_certain)
+    return (cycle.hazard.text for cycle in _find_cycles(site) if not cycle.is_certain)
 
 
 def _find_cycles(site: Site) -> list[_Cycle]:

@@ -8,17 +8,16 @@ import subprocess
 from collections.abc import Iterator
 
 from raftctl.config.schema import NodeConfig, Replication
-from raftctl.failover.database.rules import parse_position
-from raftctl.failover.database.scheduler import Verb, VerbRun
+from raftctl.failover.database.rules import Verb, parse_position
+from raftctl.failover.database.scheduler import VerbRun
 from raftctl.failover.notify.events import Facts
 from raftctl.preflight.site import Hazard, Manager, Site
 from raftctl.resources.database.driver import prepare_verb
 from raftctl.resources.process import resolve
+from raftctl.util import cgroups
 from raftctl.util.quantities import SECOND
 
-_SYSTEM_UNIT = re.compile(
-    r"^(?:0:|\d+:name=systemd):/system\.slice/(?:[^/\s]+\.slice/)*([^/\s]+\.service)", re.MULTILINE
-)
+_SYSTEM_UNIT = re.compile(r"/system\.slice/(?:[^/\s]+\.slice/)*([^/\s]+\.service)")
 
 
 def check_service(site: Site) -> Iterator[str]:
@@ -49,8 +48,8 @@ def check_unit(site: Site) -> Iterator[Hazard]:
     if unit in site.units.managed:
         yield Hazard(
             "listed",
-            f'"services" manages {unit}, the database of "replication", so no replica could run; remove it, '
-            'or the unit that it is a part of, from "services"',
+            f'"services" manages {unit}, the database of "replication", so no replica could run',
+            'remove it, or the unit that it is a part of, from "services"',
         )
         return
     later = site.units.query([unit])[unit].before
@@ -59,8 +58,8 @@ def check_unit(site: Site) -> Iterator[Hazard]:
     if own not in later and not any(own in each.before for each in site.units.query(between).values()):
         yield Hazard(
             "order",
-            f"a reboot can stop {unit} before its last writes have reached a replica; add Before={own} to "
-            f"the [Unit] section with: systemctl edit {unit}",
+            f"a reboot can stop {unit} before its last writes have reached a replica",
+            f"add Before={own} to the [Unit] section with: systemctl edit {unit}",
         )
 
 
@@ -86,7 +85,7 @@ def _find_unit(node: NodeConfig, replication: Replication) -> str:
 
 
 def find_system_unit(pid: int) -> str:
-    """Return the system service that has the process, or ""; see cgroups(7). Raises `OSError`."""
-    with open(f"/proc/{pid}/cgroup", encoding="utf-8", errors="replace") as file:
-        found = _SYSTEM_UNIT.search(file.read())
+    """Return the system service that has the process, or "". Raises `OSError`."""
+    paths = cgroups.read_paths(pid)
+    found = _SYSTEM_UNIT.match(paths.get(cgroups.SYSTEMD_V1) or paths.get(cgroups.UNIFIED, ""))
     return found[1] if found else ""

@@ -24,7 +24,7 @@ def check_unfenced(site: Site) -> Iterator[Hazard]:
     for unit in _shared_disks(site, site.units.managed):
         yield Hazard(
             unit,
-            f"{unit} mounts a disk, so a failover from an unreachable host needs proof that the host is off; "
+            f"{unit} mounts a disk, so a failover from an unreachable host needs proof that the host is off",
             'set a required "fence" or a "watchdog", or "fence": "manual" to confirm that by hand; if no '
             'second host can mount this disk, name the unit in "exclusiveDisks"; see: raftctl help shared '
             "disks",
@@ -40,9 +40,10 @@ def check_unlisted(site: Site) -> Iterator[Hazard]:
         if unit not in at_boot:
             yield Hazard(
                 unit,
-                f"{unit} starts with a managed unit, but raftctl does not unmount it, so a switchover mounts "
-                'a shared disk on two hosts; add it to "services", before the units that need it; if each '
-                "host has its own disk, mount it at boot instead",
+                f"{unit} starts with a managed unit, but raftctl does not unmount it, so a switchover "
+                "mounts a shared disk on two hosts",
+                'add it to "services", before the units that need it; if each host has its own disk, mount '
+                "it at boot instead",
             )
 
 
@@ -55,8 +56,9 @@ def check_hidden(site: Site) -> Iterator[Hazard]:
                 yield Hazard(
                     unit,
                     f"the sandbox hides the disk of {unit}, so raftctl cannot check that it is really "
-                    'unmounted; install the service without --hardened and "hardened", or add a "watchdog"; '
-                    "see: raftctl help mounted",
+                    "unmounted",
+                    'install the service without --hardened and "hardened", or add a "watchdog"; see: '
+                    "raftctl help mounted",
                 )
 
 
@@ -98,7 +100,9 @@ def find_fstab_hazards(units: Sequence[str]) -> list[Hazard]:
     }
     return [
         Hazard(
-            unit, f"{unit} is in {FSTAB} without noauto, so mount -a mounts it on a standby; add that option"
+            unit,
+            f"{unit} is in {FSTAB} without noauto, so mount -a mounts it on a standby",
+            "add that option",
         )
         for unit in mounts
         if unit in automatic

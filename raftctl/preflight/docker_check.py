@@ -24,7 +24,8 @@ def check_containers(site: Site) -> Iterator[Hazard]:
         yield Hazard(
             unit,
             f"{unit} starts Docker containers, which raftctl can neither see nor kill, so they can run on "
-            'two hosts; use the recipe, with its "monitor" and "takeover delay"; see: raftctl help compose',
+            "two hosts",
+            'use the recipe, with its "monitor" and "takeover delay"; see: raftctl help compose',
         )
 
 

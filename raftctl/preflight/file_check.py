@@ -54,9 +54,14 @@ def check_data_durable(site: Site) -> Iterator[Hazard]:
         yield Hazard(
             "",
             f"the data directory {site.node.data_dir} is in memory, so a reboot erases this member's votes "
-            'and its copy of the store; set "dataDir" to a directory on a disk; see: raftctl help data '
-            "directory",
+            "and its copy of the store",
+            'set "dataDir" to a directory on a disk; see: raftctl help data directory',
         )
+
+
+def has_run_in_memory(node: NodeConfig) -> bool:
+    _, unit = installed_unit.find_unit(node.path)
+    return any(map(is_in_memory, installed_unit.data_dirs_of(unit))) if unit else has_data(node.data_dir)
 
 
 def check_trust(site: Site) -> list[str]:

@@ -10,7 +10,8 @@ examined now, so a change to a unit or to fstab never counts against an edit of 
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
 from raftctl.config import installed_unit
 from raftctl.config.pending import AddedItems
@@ -47,11 +48,32 @@ def find_hazards(service: Service, node: NodeConfig, edited: NodeConfig | None =
     return [each for each in found if each.kind is DefectKind.HAZARD]
 
 
-def find_accepted(service: Service, running: NodeConfig, edited: NodeConfig) -> tuple[str, ...] | None:
-    """Return the keys of the hazards that an edit does not add, or None if systemd does not answer."""
+class Baseline(NamedTuple):
+    """The `keys` of the hazards that a site has before a change. Unless that `is_known`, it may have any."""
+
+    keys: tuple[str, ...] = ()
+    is_known: bool = True
+
+
+def find_baseline(
+    service: Service, running: NodeConfig | None, edited: NodeConfig, *, has_run: bool = True
+) -> Baseline:
+    """Return what the change to `edited` is compared with.
+
+    `running` is the node before it, or None if that cannot be read. `has_run`: see `has_cluster_run`.
+    """
+    if not has_run:
+        return Baseline()
+    if running is None:
+        return Baseline(is_known=False)
     # A witness that becomes a server is like a host that joins: it takes on what the others run.
     found = find_hazards(service, running if running.priority else edited, edited)
-    return None if found is None else tuple(each.key for each in found)
+    return Baseline(tuple(each.key for each in found or ()), is_known=found is not None)
+
+
+def select_added(found: Iterable[Defect], baseline: Baseline) -> list[Defect]:
+    """Return those of the hazards `found` that are certainly new."""
+    return [each for each in found if baseline.is_known and each.key not in baseline.keys]
 
 
 def find_added(service: Service, running: NodeConfig, edited: NodeConfig) -> list[Defect]:
@@ -60,8 +82,7 @@ def find_added(service: Service, running: NodeConfig, edited: NodeConfig) -> lis
         return []
     reloaded = update(running, edited)
     found = find_hazards(service, reloaded)
-    accepted = find_accepted(service, running, reloaded) if found else None
-    return [each for each in found or () if accepted is not None and each.key not in accepted]
+    return select_added(found, find_baseline(service, running, reloaded)) if found else []
 
 
 def remove_additions(node: NodeConfig, additions: AddedItems) -> NodeConfig:
@@ -92,9 +113,8 @@ def has_cluster_run(node: NodeConfig) -> bool:
     """
     has_run = has_host_run(node)
     others = [each for each in (*node.cluster_nodes, node.join) if each and each != node.address]
-    results = probe(
-        [*others, *[node.address] * has_run], node.address, node.secrets, _PROBE_S, read_second_routes(node)
-    )
+    asked = [*others, node.address] if has_run else others
+    results = probe(asked, node.address, node.secrets, _PROBE_S, read_second_routes(node))
     if has_run and results[str(node.address)].hello is None:
         return True
     if any(result.is_up and not result.hello for result in results.values()):

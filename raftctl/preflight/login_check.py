@@ -34,6 +34,6 @@ def check_escapes(site: Site) -> Iterator[Hazard]:
             cause, remedy = _TEXTS[escape]
             yield Hazard(
                 unit,
-                f"{unit} {cause}, so its processes can survive a stop and run on two hosts; {remedy}; see: "
-                "raftctl help login",
+                f"{unit} {cause}, so its processes can survive a stop and run on two hosts",
+                f"{remedy}; see: raftctl help login",
             )

@@ -28,8 +28,8 @@ def check_bare_numbers(site: Site) -> Iterator[Hazard]:
             number = f"{span_ns / MILLISECOND:g}"
             yield Hazard(
                 f"{key} {number}",
-                f'"{key}": {number} has no unit, and is read as milliseconds; write "{number} s" or '
-                f'"{number} ms", or remove the key',
+                f'"{key}": {number} has no unit, and is read as milliseconds',
+                f'write "{number} s" or "{number} ms", or remove the key',
             )
 
 
@@ -41,7 +41,9 @@ def check_blanks(site: Site) -> Iterator[Hazard]:
     ):
         if key in node.ambiguous_keys:
             yield Hazard(
-                f"{key} {path}", f'"{key}" begins or ends with a blank, so it is "{path}"; {remedy} the blank'
+                f"{key} {path}",
+                f'"{key}" begins or ends with a blank, so it is "{path}"',
+                f"{remedy} the blank",
             )
 
 
@@ -62,8 +64,9 @@ def check_octal(site: Site) -> Iterator[Hazard]:
         yield Hazard(
             host,
             f'"{keys[host]}": a leading zero makes a number octal, so {host} is '
-            f"{socket.inet_ntoa(literal) if literal else 'invalid'}; write the intended address without "
-            "leading zeros; to change the address of a running member, see: raftctl help port",
+            f"{socket.inet_ntoa(literal) if literal else 'invalid'}",
+            "write the intended address without leading zeros; to change the address of a running member, "
+            "see: raftctl help port",
         )
 
 
@@ -75,15 +78,15 @@ def check_script_lists(site: Site) -> Iterator[Hazard]:
         if key in node.ambiguous_keys and all(is_script):
             yield Hazard(
                 f"{key} {paths}",
-                f'"{key}" runs only {paths[0]}, with the other scripts as its arguments; to run each, '
-                f"write {json.dumps([{'run': path} for path in paths])}; to pass them as arguments, "
-                f"write {json.dumps({'run': script.argv})}",
+                f'"{key}" runs only {paths[0]}, with the other scripts as its arguments',
+                f"to run each, write {json.dumps([{'run': path} for path in paths])}; to pass them as "
+                f"arguments, write {json.dumps({'run': script.argv})}",
             )
 
 
 def check_encodings(site: Site) -> Iterator[Hazard]:
     for name, script in (site.node.scripts[index] for index in site.items.scripts):
-        for path, why in interpreter.find_garbled(
+        for path, why, fix in interpreter.find_garbled(
             script.argv, site.service.search_path, site.service.may_open
         ):
-            yield Hazard(f"{name} {path}", f'"{name}" cannot run {path}, because {why}')
+            yield Hazard(f"{name} {path}", f'"{name}" cannot run {path}, because {why}', fix)

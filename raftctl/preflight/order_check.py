@@ -67,5 +67,6 @@ def check_order(site: Site) -> Iterator[Hazard]:
             yield Hazard(
                 f"{unit.name} {later.name}",
                 f'{unit.name} or a part of it is ordered after {later.name}, which "services" lists later, '
-                "with others in between; list each unit after all that it needs; see: raftctl help order",
+                "with others in between",
+                "list each unit after all that it needs; see: raftctl help order",
             )

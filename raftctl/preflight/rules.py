@@ -36,7 +36,7 @@ from raftctl.preflight import (
 from raftctl.preflight.script_check import CheckedScript
 from raftctl.preflight.site import Hazard, Manager, Service, Site, make_site
 from raftctl.preflight.unit_view import UnitQueryError
-from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.errors import RaftctlError, UsageError, join_clauses
 
 
 class DefectKind(enum.Enum):
@@ -85,13 +85,19 @@ STOPS_NEW_SERVICE = STOPS_INSTALL | {DefectKind.FILE_TEMPORARY}
 
 
 class Defect(NamedTuple):
-    """A finding. `text` states the problem and its fix; `script` is set if that one cannot run."""
+    """A finding. `script` is set if that one cannot run. Only a hazard is sure to have its fix in `hint`."""
 
     kind: DefectKind
     node: NodeConfig
-    text: str
+    cause: str
     script: CheckedScript | None = None
     key: str = ""  # identifies a hazard: its rule and its subject
+    hint: str = ""
+    rule: Rule | None = None
+
+    @property
+    def text(self) -> str:
+        return join_clauses(self.cause, self.hint)
 
     @property
     def warning(self) -> str:
@@ -100,11 +106,16 @@ class Defect(NamedTuple):
 
 
 class Rule(NamedTuple):
-    """`check` returns the text of each finding ("" is none), or raises `RaftctlError` with one."""
+    """`check` returns the text of each finding ("" is none), or raises `RaftctlError` with one.
+
+    A hazard with `has_run_with` is the host's own, so the cluster's history does not excuse it. That function
+    says whether the host's own history does.
+    """
 
     name: str
     kind: DefectKind
     check: Callable[[Site], Iterable[str | Hazard] | None]
+    has_run_with: Callable[[NodeConfig], bool] | None = None
 
 
 # Where two rules report the same text, the earlier one counts.
@@ -124,7 +135,7 @@ RULES = (
     Rule("vip-usable", DefectKind.VIP_UNUSABLE, vip_check.check_usable),
     Rule("second-network", DefectKind.SUBNET_UNUSABLE, network_check.check_distinct),
     Rule("watchdog", DefectKind.WATCHDOG_UNUSABLE, watchdog_check.check_device),
-    Rule("data-in-memory", DefectKind.HAZARD, file_check.check_data_durable),
+    Rule("data-in-memory", DefectKind.HAZARD, file_check.check_data_durable, file_check.has_run_in_memory),
     Rule("unfenced-disk", DefectKind.HAZARD, disk_check.check_unfenced),
     Rule("unlisted-disk", DefectKind.HAZARD, disk_check.check_unlisted),
     Rule("fstab", DefectKind.HAZARD, disk_check.check_fstab),
@@ -184,8 +195,8 @@ def run(rule: Rule, site: Site) -> Iterator[Defect]:
     """Yield the findings of one rule."""
     try:
         for found in filter(None, rule.check(site) or ()):
-            subject, text = found if isinstance(found, Hazard) else ("", found)
-            yield Defect(rule.kind, site.node, text, key=f"{rule.name}:{subject}")
+            subject, cause, hint = found if isinstance(found, Hazard) else ("", found, "")
+            yield Defect(rule.kind, site.node, cause, key=f"{rule.name}:{subject}", hint=hint, rule=rule)
     except UnitQueryError as error:
         # Without an answer there is no evidence against a unit, except that it cannot be started.
         kind = rule.kind if rule.kind is DefectKind.UNIT_UNAVAILABLE else DefectKind.ADVICE
@@ -201,7 +212,7 @@ def refuse(findings: Iterable[Defect], kinds: Collection[DefectKind], outcome: s
     """Raise `UsageError` for the first of `findings` that has one of `kinds`. `outcome` ends the message."""
     for finding in findings:
         if finding.kind in kinds:
-            raise UsageError(f"{finding.node.path}: {finding.text}" + (f"; {outcome}" if outcome else ""))
+            raise UsageError(f"{finding.node.path}: {finding.cause}", hint=finding.hint, outcome=outcome)
 
 
 def examine_scripts(service: Service, node: NodeConfig) -> list[tuple[CheckedScript, Script | Check]]:

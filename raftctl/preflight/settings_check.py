@@ -39,9 +39,9 @@ def check_delay_for_units(site: Site) -> Iterator[Hazard]:
     if site.node.takeover_delay_ns < _SHORTEST_DELAY_NS and (site.node.services or site.node.replication):
         yield Hazard(
             "",
-            f'"takeover delay" is {quantities.render_duration(site.node.takeover_delay_ns)}, so another host '
-            f"can {risk} here; remove the key, or raise it to at least "
-            f"{quantities.render_duration(_SHORTEST_DELAY_NS)}",
+            f'"takeover delay" is {quantities.render_duration(site.node.takeover_delay_ns)}, so another '
+            f"host can {risk} here",
+            f"remove the key, or raise it to at least {quantities.render_duration(_SHORTEST_DELAY_NS)}",
         )
 
 

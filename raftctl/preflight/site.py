@@ -12,6 +12,7 @@ from raftctl.config.command_line import SERVICE_PATH
 from raftctl.config.pending import AddedItems
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.preflight.unit_view import UnitView
+from raftctl.util.errors import join_clauses
 
 
 class Manager(enum.Enum):
@@ -56,11 +57,16 @@ class Hazard(NamedTuple):
     """What a rule of the kind HAZARD reports.
 
     `subject`, such as a unit, tells it from the rule's other findings, and must survive unrelated edits.
-    `text` is the cause, "; ", and each way out. Any user can read it in `status`, so it quotes no command.
+    `hint` has each way out. Any user can read it and the `cause` in `status`, so they quote no command.
     """
 
     subject: str
-    text: str
+    cause: str
+    hint: str
+
+    @property
+    def text(self) -> str:
+        return join_clauses(self.cause, self.hint)
 
 
 class Site(NamedTuple):

@@ -68,7 +68,8 @@ def check_aliases(site: Site) -> Iterator[Hazard]:
             yield Hazard(
                 unit,
                 f'"services": {unit} is an alias that exists only while its unit is enabled, and without it '
-                f"raftctl would take the running service for stopped; list {state.alias_of} instead",
+                "raftctl would take the running service for stopped",
+                f"list {state.alias_of} instead",
             )
 
 
@@ -77,9 +78,9 @@ def check_manual_stops(site: Site) -> Iterator[Hazard]:
         if state.refuses_stop:
             yield Hazard(
                 unit,
-                f'"services": {unit} has RefuseManualStop=yes, so systemd does not let raftctl stop it in an '
-                "orderly way; set RefuseManualStop=no under [Unit] with: "
-                f"systemctl edit {shlex.quote(unit)}",
+                f'"services": {unit} has RefuseManualStop=yes, so systemd does not let raftctl stop it in '
+                "an orderly way",
+                f"set RefuseManualStop=no under [Unit] with: systemctl edit {shlex.quote(unit)}",
             )
 
 
@@ -88,8 +89,9 @@ def check_timer_groups(site: Site) -> Iterator[Hazard]:
         if group.is_certain:
             yield Hazard(
                 group.unit,
-                f"{group.fact}; take {group.timer} out of the group and its order, and list it on its own; "
-                "see: raftctl help standby",
+                f"{group.fact}",
+                f"take {group.timer} out of the group and its order, and list it on its own; see: raftctl "
+                "help standby",
             )
 
 

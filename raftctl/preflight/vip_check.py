@@ -96,9 +96,9 @@ def check_foreign(site: Site) -> Iterator[Hazard]:
     for address, interface in found.items():
         yield Hazard(
             address,
-            f'"vip": {address} was added to {interface} by another program, so it can be on two hosts; if it '
-            "is this host's own address, choose another VIP; otherwise have that program remove it; for "
-            "keepalived, see: raftctl help cutover",
+            f'"vip": {address} was added to {interface} by another program, so it can be on two hosts',
+            "if it is this host's own address, choose another VIP; otherwise have that program remove it; "
+            "for keepalived, see: raftctl help cutover",
         )
 
 

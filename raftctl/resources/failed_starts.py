@@ -54,7 +54,9 @@ class FailedStarts:
 
     def _submit(self, verdict: StartVerdict) -> None:
         config = self._context.config
-        names = [each.name for each in configured_resources(config)] + [MONITOR] * bool(config.monitors)
+        names = [each.name for each in configured_resources(config)]
+        if config.monitors:
+            names.append(MONITOR)
         self._worker.start()
         job = functools.partial(self._record, verdict, time.time(), names, verdict.name in config.services)
         if not self._worker.put(job):

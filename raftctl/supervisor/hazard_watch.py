@@ -74,7 +74,8 @@ class HazardWatch:
 
     def _finish(self, found: list[Defect] | None) -> None:
         if found is not None:
-            report = ipc.HazardReport(tuple(each.text for each in found[:_REPORT_LIMIT]))
+            shown = found[:_REPORT_LIMIT]
+            report = ipc.HazardReport(tuple(each.cause for each in shown), tuple(each.hint for each in shown))
             if report != self._report:
                 self._report = report
                 self._send(report)

@@ -71,18 +71,40 @@ def excerpt(value: object, limit: int = 60) -> str:
     return text if len(text) <= limit else text[: limit - 3] + "..."
 
 
+def join_clauses(*clauses: str) -> str:
+    return "; ".join(filter(None, clauses))
+
+
 class Malformed(ValueError):
     """Undecodable bytes. The caller knows whether they came from the disk or from a peer."""
 
 
 class RaftctlError(Exception):
-    """An external problem. `str(error)` is a one-line message without the `raftctl: ` prefix."""
+    """An external problem. `str(error)` is a one-line message without the `raftctl: ` prefix.
+
+    `cause` states the fact, `hint` the next step, and `outcome` what has become of the command. They are
+    joined only for display, so a caller can use or replace each of them.
+    """
 
     exit_status = NO
+
+    def __init__(self, cause: str = "", *, hint: str = "", outcome: str = "") -> None:
+        super().__init__(cause)
+        self.cause = cause
+        self.hint = hint
+        self.outcome = outcome
+
+    def __str__(self) -> str:
+        return full_text(self)
 
     def __reduce__(self) -> tuple[object, ...]:
         # By default, unpickling passes `args` to the constructor, but subclasses take other arguments.
         return Exception.__new__, (type(self), *self.args), self.__dict__
+
+
+def full_text(error: RaftctlError) -> str:
+    """Return the whole message. The errors of the Python client leave the hint out of `str`."""
+    return join_clauses(error.cause, error.hint, error.outcome)
 
 
 class UsageError(RaftctlError):

@@ -7,6 +7,7 @@ import os
 import sys
 
 import raftctl
+from raftctl.util import cgroups
 from raftctl.util.errors import RaftctlError, not_none, require
 
 TYPE_CHECKING = False  # see errors.py
@@ -70,7 +71,9 @@ def child_program() -> list[str]:
     """Return `program()` with this process's interpreter options, such as the zipapp's `-S`."""
     python, *rest = program()
     utf8 = ["-X", "utf8"] if sys.flags.utf8_mode else []
-    return [python, *["-I"] * sys.flags.isolated, *["-S"] * sys.flags.no_site, *utf8, *rest]
+    isolated = ["-I"] if sys.flags.isolated else []
+    no_site = ["-S"] if sys.flags.no_site else []
+    return [python, *isolated, *no_site, *utf8, *rest]
 
 
 def daemon_command(verb: str, service: str) -> str:
@@ -78,8 +81,8 @@ def daemon_command(verb: str, service: str) -> str:
 
     `service` is the systemd service name, which is used only if the daemon runs under it.
     """
-    with contextlib.suppress(OSError), open("/proc/self/cgroup", encoding="utf-8") as file:
-        if f"/{service}.service" in file.read():
+    with contextlib.suppress(OSError):
+        if any(f"/{service}.service" in path for path in cgroups.read_paths().values()):
             return f"systemctl {verb} {service}"
     return f"kill -HUP {os.getppid()}" if verb == "reload" else "stop raftctl and start it again"
 

@@ -22,9 +22,9 @@ from raftctl.cli import output
 from raftctl.cli.cluster.maintenance import showing_pending_stops
 from raftctl.cli.cluster.status import problem_notes
 from raftctl.cli.commands import LONGEST_REPLY_S, REPLY_S
-from raftctl.cli.install.rolling_restart import retry
-from raftctl.cli.jobs.common import JobError, explain
+from raftctl.cli.jobs.common import JobError
 from raftctl.cli.jobs.lock import Lock
+from raftctl.cli.waiting import retry
 from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
 from raftctl.kv.locks import DRILL_LOCK, DRILL_TTL_MS
 from raftctl.net.protocol import MAX_HISTORY_ENTRIES, CommandError
@@ -33,7 +33,7 @@ from raftctl.observe.problems import ProblemCode, ProblemReport
 from raftctl.observe.report import PROOF_S, MemberRow, StatusReply
 from raftctl.observe.summary import counted
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import OutcomeUnknown, RaftctlError, TimedOut, not_none
+from raftctl.util.errors import OutcomeUnknown, RaftctlError, TimedOut, full_text, not_none
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.quantities import render_age
 
@@ -129,7 +129,7 @@ class _Drill:
                     self._verify(row, before)
                     self._await_standbys(standbys, route[number:])
                 except RaftctlError as error:
-                    failure = explain(error)
+                    failure = full_text(error)
                     _say(f"failed: {failure}")
                     self._recover(None if row is home else home)
                     break
@@ -206,7 +206,7 @@ class _Drill:
                     self._verify(home, status)
                     return
         except RaftctlError as error:
-            _say(f"failed again: {explain(error)}")
+            _say(f"failed again: {full_text(error)}")
 
     def _conclude(self, failure: str) -> None:
         try:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.database.rules import EMPTY, DatabaseRole, DataPosition, parse_position
-from raftctl.failover.database.scheduler import Verb, VerbRun
+from raftctl.failover.database.rules import EMPTY, DatabaseRole, DataPosition, Verb, parse_position
+from raftctl.failover.database.scheduler import VerbRun
 from raftctl.failover.model import Resource
 from raftctl.failover.notify.events import Facts
 from raftctl.resources.database import local_data

@@ -31,6 +31,7 @@ from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import RaftctlError, Unreachable, UsageError
 from raftctl.util.exit_status import DONE, NOT_ALLOWED, USAGE
 from raftctl.util.quantities import render_age, render_size
+from raftctl.util.releases import rank
 from raftctl.version import __version__
 
 # Followers rarely ping each other, so above this age a healthy member is shown as "connected".
@@ -96,17 +97,13 @@ def _mention_upgrade(status: StatusReply) -> StatusReply:
     problems = []
     for problem in status.problems:
         version = versions.get(problem.host) if problem.host else status.state.version
-        if problem.code is ProblemCode.EDIT_INVALID and version and _numbers(version) < _numbers(__version__):
+        if problem.code is ProblemCode.EDIT_INVALID and version and rank(version) < rank(__version__):
             text = f"{problem.problem}, unless the file needs {__version__}: the daemon is still {version}"
             hint = f"{problem.hint}; if it shows no error, finish the upgrade with svcrestart instead"
             problems.append(problem._replace(problem=text, hint=hint))
         else:
             problems.append(problem)
     return status._replace(problems=tuple(problems))
-
-
-def _numbers(version: str) -> list[int]:
-    return [int(part) for part in version.split(".") if part.isdecimal()]
 
 
 def _raise_if_emergency(options: argparse.Namespace, daemon: client.Daemon, error: RaftctlError) -> None:

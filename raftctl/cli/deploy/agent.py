@@ -29,6 +29,7 @@ from raftctl.cli.deploy.messages import (
     TakeSurvey,
 )
 from raftctl.cli.install.rolling_restart import IN_ORDER_VARIABLE
+from raftctl.cli.output import DEPLOY_VARIABLE
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.util.errors import RaftctlError, TimedOut, not_none
 from raftctl.util.exit_status import NO
@@ -46,7 +47,7 @@ def serve() -> None:
     os.chdir("/")
     os.umask(0o022)
     os.environ.pop("RAFTCTL_CONFIG", None)
-    os.environ[IN_ORDER_VARIABLE] = "1"
+    os.environ[IN_ORDER_VARIABLE] = os.environ[DEPLOY_VARIABLE] = "1"
     try:
         lock = _take_lock()
     except RaftctlError as error:

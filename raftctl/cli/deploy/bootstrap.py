@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-import importlib
 import importlib.util
 import os
 import sys
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 SINGLE_FILE = "/usr/local/bin/raftctl"
 WRAPPED_FILE = "/usr/local/lib/raftctl.pyz"  # see `raftctl help interpreter`
@@ -33,8 +33,9 @@ def digest_program(path: str) -> str:
         return ""
 
 
-def main(digest: str) -> None:
-    """Run the agent of the program `digest`, which is uploaded unless it is installed."""
+@contextlib.contextmanager
+def importable(digest: str) -> Iterator[None]:
+    """Put the program `digest` on the path. It is uploaded unless it is installed."""
     with tempfile.TemporaryDirectory(prefix="raftctl-deploy.", dir="/run") as directory:
         path = next((each for each in PROGRAMS if digest_program(each) == digest), "")
         if not path:
@@ -43,4 +44,4 @@ def main(digest: str) -> None:
             with open(path, "wb") as file:
                 file.write(zlib.decompress(sys.stdin.buffer.read(int(sys.stdin.buffer.readline()))))
         sys.path.insert(0, path)
-        importlib.import_module("raftctl.cli.deploy.agent").serve()
+        yield

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
-import os
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Callable, TypeVar
@@ -13,6 +12,7 @@ from typing import Callable, TypeVar
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.deploy import plan, reverts
+from raftctl.cli.deploy.cluster_secret import SiteSecret
 from raftctl.cli.deploy.directory import SiteDirectory, read_directory
 from raftctl.cli.deploy.messages import (
     AgentRequest,
@@ -28,17 +28,12 @@ from raftctl.cli.deploy.messages import (
 )
 from raftctl.cli.deploy.plan import AllChanges, AllFacts, DeployStep
 from raftctl.cli.deploy.session import AgentSession, OwnProgram
-from raftctl.cli.install import keygen
-from raftctl.config.json_file import SIZE_LIMIT, read_regular
-from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError
+from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError, join_clauses
 from raftctl.util.exit_status import DONE
 from raftctl.version import __version__
 
 ResultT = TypeVar("ResultT")
 
-# Holds the new key while a rotation is under way. Like every name with a dot, it is not deployed.
-_NEXT_SECRET = ".secret.next"
-_ROTATION = ("accept the new", "present the new", "drop the old")
 _REPEAT = "repeat the command to finish"
 _UNCHANGED = "nothing was changed"
 
@@ -71,7 +66,7 @@ def _adding(outcome: str) -> Iterator[None]:
     try:
         yield
     except RaftctlError as error:
-        error.args = (f"{error}; {outcome}",)
+        error.outcome = join_clauses(error.outcome, outcome)
         raise
 
 
@@ -87,7 +82,7 @@ def _on_all(hosts: Iterable[str], work: Callable[[str], ResultT]) -> dict[str, R
     errors = []
     for host, future in futures.items():
         if isinstance(error := future.exception(), RaftctlError):
-            error.args = (f"{host}: {error}",)
+            error.cause = f"{host}: {error.cause}"
             errors.append(error)
     for error in errors[:-1]:
         output.report(str(error))
@@ -97,9 +92,13 @@ def _on_all(hosts: Iterable[str], work: Callable[[str], ResultT]) -> dict[str, R
 
 
 def _describe(change: HostChange) -> str:
-    parts = [f"write {', '.join(change.writes)}"] * bool(change.writes)
-    parts += [f"remove {', '.join(change.removes)}"] * bool(change.removes)
-    parts += [f"install raftctl {__version__}"] * change.installs
+    parts = []
+    if change.writes:
+        parts.append(f"write {', '.join(change.writes)}")
+    if change.removes:
+        parts.append(f"remove {', '.join(change.removes)}")
+    if change.installs:
+        parts.append(f"install raftctl {__version__}")
     if change.is_foreign and change.version != __version__:
         parts.append(f"keep raftctl {change.version}, which deploy has not installed and cannot upgrade")
     return f"checked: {'; '.join(parts)}" if parts else "has the files and the program"
@@ -116,10 +115,8 @@ class _Deployment:
         self._options = options
         self._site = site
         self._sessions = sessions
-        self._skipped = skipped
+        self._secret = SiteSecret(site, skipped, is_dry_run=options.dry_run)
         self._has_steps = False
-        # Path → the description and content of a secret to write to the directory before the first step.
-        self._unsaved: dict[str, tuple[str, bytes]] = {}
 
     def run(self) -> None:
         with _adding(_UNCHANGED):
@@ -128,7 +125,7 @@ class _Deployment:
             if self._options.rollback:
                 steps = self._plan_rollback(facts, plan.choose_rollback(facts))
             else:
-                secrets = self._choose_secrets(facts)
+                secrets = self._secret.choose(facts, rotates=self._options.rotate_secret)
         if self._options.rollback:
             with _adding(_REPEAT):
                 self._perform(steps)
@@ -138,7 +135,10 @@ class _Deployment:
             if secrets[1:]:
                 with _adding(_REPEAT):
                     self._perform(plan.plan_forgetting(facts, self._site.digest))
-            self._rotate(secrets[1:])
+            for secret in self._secret.rotate(secrets[1:]):
+                self._has_steps = True
+                if not self._options.dry_run:
+                    self._deploy(self._survey(), secret)
         if not self._has_steps:
             output.report("nothing to deploy")
         if not self._options.dry_run:
@@ -156,7 +156,7 @@ class _Deployment:
             try:
                 password = session.log_in(password)
             except RaftctlError as error:
-                error.args = (f"{host}: {error}",)
+                error.cause = f"{host}: {error.cause}"
                 raise
         program = OwnProgram()
         _on_all(self._sessions, lambda host: self._sessions[host].start(program, lambda t: _show(host, t)))
@@ -171,56 +171,6 @@ class _Deployment:
         facts = _on_all(asks, lambda host: self._call(host, request=asks[host], reply=HostSurvey))
         plan.check_membership(facts, list(self._site.addresses.values()))
         return facts
-
-    def _choose_secrets(self, facts: AllFacts) -> list[bytes]:
-        """Return the contents of the secret to deploy in turn, of which only a rotation has several."""
-        path = self._site.secret_path
-        next_path = os.path.join(self._site.path, _NEXT_SECRET)
-        rotates = self._options.rotate_secret or os.path.exists(next_path)
-        if self._site.secret_name and os.path.lexists(path):
-            content = read_regular(path, SIZE_LIMIT)
-        elif self._site.needs_secret:
-            _, content = self._unsaved[path] = self._find_secret(facts)
-        elif rotates:
-            raise UsageError(f"{self._site.path} has no secret to rotate; see: raftctl help rotate")
-        else:
-            return [b""]
-        keys = plan.read_keys(content)
-        if not keys:
-            raise UsageError(f"{path} is damaged; remove it, and deploy takes the cluster's secret")
-        contents = [content]
-        if rotates:
-            if self._skipped or len(keys) > 1:
-                raise UsageError(f"a rotation needs all hosts, and exactly one key in {path}")
-            if os.path.exists(next_path):
-                new = plan.read_keys(read_regular(next_path, SIZE_LIMIT))
-            else:
-                new = (keygen.generate(),)
-                self._unsaved[next_path] = "the new key", new[0].pem
-            if not new:
-                raise UsageError(f"{next_path} is damaged; to finish by hand, see: raftctl help rotate")
-            stages = plan.plan_rotation(facts, keys[0], new[0])
-            contents = [content if each == keys else b"".join(key.pem for key in each) for each in stages]
-            keys = stages[0]
-        if locked_out := plan.find_locked_out(facts, keys, self._skipped):
-            raise UsageError(
-                f"{path} would lock out {', '.join(locked_out)}; if it is outdated, remove it, and deploy "
-                "takes the cluster's secret; to change that, use --rotate-secret"
-            )
-        return contents
-
-    def _find_secret(self, facts: AllFacts) -> tuple[str, bytes]:
-        """Describe and return the secret that most hosts have, or a new one if there cannot be a cluster."""
-        members = [each for each in facts.values() if each.cluster_id]
-        held = [each.secret for each in members or facts.values() if plan.read_keys(each.secret)]
-        if held:
-            return "the cluster's secret", max(held, key=held.count)
-        if members or self._skipped:
-            raise UsageError(
-                f"{self._site.secret_path} is missing, and a cluster may exist that a new secret would lock "
-                "out; copy a member's secret there, or see: raftctl help secret"
-            )
-        return "a new secret", keygen.generate().pem
 
     def _check(self, stages: dict[str, Stage]) -> AllChanges:
         changes = _on_all(stages, lambda host: self._call(host, request=stages[host], reply=HostChange))
@@ -250,7 +200,7 @@ class _Deployment:
         with _adding(_REPEAT if self._has_steps else _UNCHANGED):
             steps = plan.plan_deployment(facts, self._check(stages), site.digest)
             plan.check_quorum(facts, steps)
-            self._save_secrets()
+            self._secret.save()
         upgrades = [index for index, step in enumerate(steps) if step.kind is StepKind.UPGRADE]
         if upgrades and not self._options.dry_run:
             with _adding(_REPEAT):
@@ -260,9 +210,9 @@ class _Deployment:
         try:
             self._perform(steps)
         except OutcomeUnknown as error:
-            raise OutcomeUnknown(f"{error}; {_REPEAT}") from None
+            raise OutcomeUnknown(str(error), outcome=_REPEAT) from None
         except RaftctlError as error:
-            raise RaftctlError(f"{error}; {self._undo(error)}") from None
+            raise RaftctlError(str(error), outcome=self._undo(error)) from None
 
     def _undo(self, error: RaftctlError) -> str:
         """Roll back after `error`, if there are previous files, and return the outcome."""
@@ -286,26 +236,6 @@ class _Deployment:
         steps = plan.plan_rollback(facts, changes)
         plan.check_quorum(facts, steps)
         return steps
-
-    def _rotate(self, secrets: Sequence[bytes]) -> None:
-        for secret, words in zip(secrets, _ROTATION[-len(secrets) :]):
-            output.report(f"{'would make' if self._options.dry_run else 'making'} all hosts {words} key")
-            self._has_steps = True
-            if not self._options.dry_run:
-                self._deploy(self._survey(), secret)
-        next_path = os.path.join(self._site.path, _NEXT_SECRET)
-        if os.path.exists(next_path) and not self._options.dry_run:
-            output.write_file(os.path.realpath(self._site.secret_path), read_regular(next_path, SIZE_LIMIT))
-            os.unlink(next_path)
-            output.report(f"{self._site.secret_path} has the new key")
-
-    def _save_secrets(self) -> None:
-        for path, (what, content) in self._unsaved.items():
-            if not self._options.dry_run:
-                output.write_file(path, content)
-            verb = "would save" if self._options.dry_run else "saved"
-            output.report(f"{verb} {what} as {path}; keep it private, and out of git")
-        self._unsaved.clear()
 
     def _perform(self, steps: Sequence[DeployStep]) -> None:
         for step in steps:

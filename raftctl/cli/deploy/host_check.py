@@ -13,7 +13,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from raftctl import actions
-from raftctl.cli.deploy import bootstrap, host_state, reverts
+from raftctl.cli.deploy import bootstrap, comparison, host_state, reverts
+from raftctl.cli.deploy.comparison import CurrentHost, WantedFiles, WantedSettings
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.host_state import HostProgram
 from raftctl.cli.deploy.messages import CONFIG, HostChange, SiteFile, Stage
@@ -28,7 +29,6 @@ from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.reloading import find_changes
 from raftctl.config.schema import Config
 from raftctl.failover.model import ChangeState
-from raftctl.failover.notify.event_names import CHECK, MONITOR
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import StatusReply
 from raftctl.preflight import reload_check, rules
@@ -64,74 +64,72 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
     if not os.path.isdir(BOOTED):
         raise UsageError("this host does not run systemd")
     record = host_state.read_record()
-    is_rollback = request.files is None
     files = _restore_files(record, secret_name) if request.files is None else _keep_run_bits(request.files)
-    program = host_state.find_program()
+    wanted = WantedFiles(files, secret_name, request.files is None, request.has_original)
     status = host_state.ask_status()
-    change = _compare_files(files, record, secret_name, has_original=request.has_original)
-    installs = bool(program.path) and not is_rollback and not _is_this_program(program.path)
-    is_stale = status is not None and (record.is_program_new or status.state.version != program.version)
-    change = change._replace(
-        version=program.version,
-        is_foreign=not program.path,
-        installs=installs,
-        upgrades=status is not None and (installs or is_stale),
-    )
     _, unit = installed_unit.find_unit(DEFAULT_CONFIG)
     _check_daemon(status, unit)
-    installed = host_state.load_installed() if unit else None
-    with _staging(files, change.removes):
+    host = _read_host(record, wanted, status, unit)
+    with _staging(files, comparison.find_removed(host, wanted)):
         staged = load(
             os.path.join(_STAGED, CONFIG), environ=os.environ, as_root=True, search_path=service_search_path()
         )
-        loaded = _unstage(staged)
-        if str(loaded.nodes[0].address) != request.address:
-            raise UsageError(f"ssh has reached {loaded.nodes[0].name} instead; check its configuration")
-        if unit:
-            loaded, _ = svcinstall.render_again(SYSTEMD, loaded, unit)
-        former_user = record.user or (unit and installed_unit.service_user(loaded.nodes[0])) or "root"
-        if has_new_user := former_user != (loaded.user or "root"):
-            change = change._replace(writes=tuple(files))
-        digests = reverts.digest_parts(files, read_object(os.path.join(_STAGED, CONFIG)), secret_name)
-        parts = reverts.DeployedParts(request.operator, digests)
-        if not is_rollback and (reverted := reverts.find_reverted(record.history, parts)):
-            change = change._replace(reverts=tuple(reverted), last_operator=record.history[-1].operator)
-        edit = _compare_settings(installed, loaded, unit)
-        pending = _ask_pending(status)
-        applies = bool(change.writes) or (record.is_open and not is_rollback) or pending != PendingChanges()
-        restarts = any(each.restart or each.unit_restart or each.unit_outdated for each in (edit, pending))
-        if is_rollback and pending.restart == edit.restart and pending.unit_restart == edit.unit_restart:
-            restarts = False  # the daemon never ran with what is being undone
-        if is_rollback and restarts and _has_database(installed) != _has_database(loaded):
-            # Without the key, the database stays read-only, and any server may get the VIP beside its copy.
-            raise UsageError('an edit of "replication" is not rolled back; see: raftctl help replication')
-        if installed and status and host_state.is_active(status) and not is_rollback:
-            change = change._replace(drops=_find_dropped(installed, loaded))
-        change = change._replace(
-            applies=applies, restarts=restarts, vip_problem=_find_vip_problem(installed, loaded)
-        )
-        if applies or change.removes or change.upgrades or not status:
-            _check(staged, loaded, edit, change, status)
-            _check_program(program)
-    additions = [each.additions or AddedItems() for each in (edit, pending)]
-    added = tuple(dict.fromkeys(unit for each in additions for unit in each.units))
-    probes = _find_edited_probes(installed, loaded, change.writes)
-    before = record.running_units if is_rollback or record.is_open else ()
-    change = change._replace(
-        has_trial=bool(probes) or any(any(each) for each in additions),
-        ran_before=before if is_rollback else tuple(dict.fromkeys((*before, *find_running(added)))),
-    )
+        settings = _read_settings(request, host, wanted, _unstage(staged), unit)
+        loaded = settings.loaded
+        added = comparison.find_added_units(host, settings)
+        change = comparison.compare(host, wanted, settings, find_running(added))
+        change = change._replace(vip_problem=_find_vip_problem(host.installed, loaded))
+        if change.applies or change.removes or change.upgrades or not status:
+            _check(staged, loaded, settings.edit, change, status)
+            _check_program(host.program)
     return StagedFiles(
         request.deployment,
         files,
         secret_name,
         loaded,
-        program,
+        host.program,
         change,
         added,
-        () if is_rollback else probes,
-        parts,
-        has_new_user,
+        () if wanted.is_rollback else comparison.find_edited_probes(host, loaded, change.writes),
+        settings.parts,
+        settings.has_new_user,
+    )
+
+
+def _read_host(
+    record: host_state.DeployRecord, wanted: WantedFiles, status: StatusReply | None, unit: str
+) -> CurrentHost:
+    names = dict.fromkeys((*wanted.files, *(name for name, _ in record.written)))
+    program = host_state.find_program()
+    return CurrentHost(
+        record,
+        {name: file for name in names if (file := host_state.read_file(name))},
+        program,
+        has_this_program=bool(program.path) and _is_this_program(program.path),
+        installed=host_state.load_installed() if unit else None,
+        daemon_version=status.state.version if status else None,
+        is_active=status is not None and host_state.is_active(status),
+        pending=_ask_pending(status),
+    )
+
+
+def _read_settings(
+    request: Stage, host: CurrentHost, wanted: WantedFiles, loaded: Config, unit: str
+) -> WantedSettings:
+    """Call while the files are staged. Raises `UsageError` if they are for another host."""
+    if str(loaded.nodes[0].address) != request.address:
+        raise UsageError(f"ssh has reached {loaded.nodes[0].name} instead; check its configuration")
+    if unit:
+        loaded, _ = svcinstall.render_again(SYSTEMD, loaded, unit)
+    former_user = host.record.user or (unit and installed_unit.service_user(loaded.nodes[0])) or "root"
+    written = read_object(os.path.join(_STAGED, CONFIG))
+    return WantedSettings(
+        loaded,
+        _compare_settings(host.installed, loaded, unit),
+        reverts.DeployedParts(
+            request.operator, reverts.digest_parts(wanted.files, written, wanted.secret_name)
+        ),
+        has_new_user=former_user != (loaded.user or "root"),
     )
 
 
@@ -156,20 +154,6 @@ def _keep_run_bits(files: dict[str, SiteFile]) -> dict[str, SiteFile]:
     return {name: SiteFile(f.content, f.is_executable or is_program(name)) for name, f in files.items()}
 
 
-def _find_edited_probes(installed: Config | None, loaded: Config, writes: Sequence[str]) -> tuple[str, ...]:
-    paths = {os.path.join(ETC, name) for name in writes}
-    kept = [pair for pair in loaded.nodes[0].scripts if installed and pair in installed.nodes[0].scripts]
-    probes = [name for name, script in kept if name in (CHECK, MONITOR) and paths & {*script.argv}]
-    return tuple(dict.fromkeys(probes))
-
-
-def _find_dropped(installed: Config, loaded: Config) -> tuple[str, ...]:
-    node = loaded.nodes[0]
-    dropped = [unit for unit in installed.nodes[0].services if unit not in node.services]
-    dropped += ['"replication"'] * (_has_database(installed) and not node.replication)
-    return tuple(dropped) if node.priority else ()
-
-
 def _find_vip_problem(installed: Config | None, loaded: Config) -> str:
     known = installed.nodes[0].virtual_addresses if installed else ()
     new = AddedItems(vips=tuple(vip.address for vip in loaded.nodes[0].virtual_addresses if vip not in known))
@@ -178,32 +162,9 @@ def _find_vip_problem(installed: Config | None, loaded: Config) -> str:
     return found[0].text if found else ""
 
 
-def _has_database(loaded: Config | None) -> bool:
-    return bool(loaded and loaded.nodes[0].replication)
-
-
 def _is_this_program(path: str) -> bool:
     own = not_none(single_file())
     return os.path.realpath(own) == path or bootstrap.digest_program(path) == bootstrap.digest_program(own)
-
-
-def _compare_files(
-    files: dict[str, SiteFile], record: host_state.DeployRecord, secret_name: str, *, has_original: bool
-) -> HostChange:
-    names = dict.fromkeys((*files, *(name for name, _ in record.written)))
-    present = {name: file for name in names if (file := host_state.read_file(name))}
-    ours = [name for name, file in present.items() if host_state.entry_of(name, file) in record.written]
-    ours += [CONFIG] * has_original
-    writes = tuple(name for name, file in files.items() if present.get(name) != file)
-    return HostChange(
-        writes=writes,
-        removes=tuple(name for name in ours if name not in files and name != secret_name),
-        conflicts=tuple(
-            name
-            for name in writes
-            if name in present and name not in ours and present[name].content != files[name].content
-        ),
-    )
 
 
 @contextlib.contextmanager
@@ -230,7 +191,8 @@ def _staging(files: dict[str, SiteFile], removes: Sequence[str]) -> Iterator[Non
                         os.symlink(target, os.path.join(directory, entry))
         yield
     except UsageError as error:
-        raise UsageError(_unstage(str(error)).removesuffix("; nothing was changed")) from None
+        # The operator's side adds the outcome.
+        raise UsageError(_unstage(error.cause), hint=_unstage(error.hint)) from None
     finally:
         shutil.rmtree(_STAGED)
 
@@ -265,7 +227,7 @@ def _ask_pending(status: StatusReply | None) -> PendingChanges:
     has_failed = any(each.state is ChangeState.FAILED for each in status.resources.changes)
     if found.reload or found.restart or found.unit_outdated or found.unit_restart:
         return found
-    return PendingChanges(reload=(CONFIG,) * (has_failed or apply.has_dropin_problem(status)))
+    return PendingChanges(reload=(CONFIG,) if has_failed or apply.has_dropin_problem(status) else ())
 
 
 def _check(

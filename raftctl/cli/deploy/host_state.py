@@ -17,7 +17,7 @@ from typing import NamedTuple
 from raftctl import actions, client, ipc
 from raftctl.cli.deploy import bootstrap
 from raftctl.cli.deploy.directory import ETC
-from raftctl.cli.deploy.messages import CONFIG, HostSurvey, SiteFile
+from raftctl.cli.deploy.messages import CONFIG, HostSurvey, SiteFile, read_message
 from raftctl.cli.deploy.reverts import DeployedParts
 from raftctl.cli.install import rolling_restart
 from raftctl.cli.install.svcinstall import PACKAGED_PROGRAM
@@ -129,7 +129,7 @@ def run_briefly(argv: Sequence[str]) -> str:
     except subprocess.TimeoutExpired:
         raise UsageError(f"{' '.join(argv)} timed out") from None
     if done.returncode:
-        raise UsageError(done.stderr.strip().rpartition("\n")[2].removeprefix("raftctl: "))
+        raise UsageError(read_message(done.stderr.strip().rpartition("\n")[2]).message)
     return done.stdout.strip()
 
 

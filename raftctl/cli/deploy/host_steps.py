@@ -8,23 +8,24 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import os
-import re
 import subprocess
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Callable
 
 from raftctl import actions
+from raftctl.cli import output
 from raftctl.cli.deploy import bootstrap, host_state
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.host_check import SYSTEMD, StagedFiles, find_running
 from raftctl.cli.deploy.host_state import ask_status, entry_of, read_record, write_record
-from raftctl.cli.deploy.messages import CONFIG, SiteFile, StepKind
+from raftctl.cli.deploy.messages import CONFIG, CommandMessage, SiteFile, StepKind, read_message
 from raftctl.cli.deploy.reverts import HISTORY_LIMIT
 from raftctl.cli.install import dropin_files, pyz, rolling_restart
 from raftctl.cli.install.systemd_host import remove_file, run_systemctl, write_file
 from raftctl.cli.install.unit_file import Overrides
+from raftctl.cli.waiting import poll
 from raftctl.config import installed_unit
 from raftctl.config.locate import DEFAULT_CONFIG
 from raftctl.failover.model import ChangeState
@@ -38,8 +39,6 @@ from raftctl.util.fs import make_parents, sync_directory, write_atomic
 
 Say = Callable[[str], None]
 
-# The details of an installation, and hints for an operator who takes each step by hand.
-_NOISE = re.compile(r"^next, run: |^/.*(written|unchanged)$|^(wrote|removed) /|^group raftctl: |^enabled ")
 _COMMAND_TIMEOUT_S = 3600.0
 # A replaced host waits for 28 s by default before it takes a dead member's place.
 _SETTLE_S = 60.0
@@ -50,30 +49,27 @@ _REPORTS_S = 3.0
 
 
 def _wait_until(condition: Callable[[StatusReply], bool], limit_s: float) -> bool:
-    end_s = time.monotonic() + limit_s
-    while not ((status := ask_status()) and condition(status)):
-        if time.monotonic() >= end_s:
-            return False
-        time.sleep(host_state.POLL_S)
-    return True
+    return poll(
+        lambda: bool((status := ask_status()) and condition(status)), bool, time.monotonic() + limit_s
+    )
 
 
-def _run(argv: Sequence[str], say: Say) -> None:
-    """Pass on the output of a command as it comes. If it fails, raise its last message instead."""
-    message = ""
+def _run(argv: Sequence[str], say: Say, hidden: Collection[str] = ()) -> None:
+    """Pass on a command's output as it comes, but for the topics `hidden`. Raise the cause of a failure."""
+    last = CommandMessage("")
     with subprocess.Popen(
         argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
     ) as process:
         timer = threading.Timer(_COMMAND_TIMEOUT_S, process.kill)
         timer.start()
         for line in not_none(process.stdout):
-            message = line.rstrip().removeprefix("raftctl: ").removesuffix(", then run: raftctl apply")
-            if not _NOISE.search(message):
-                say(message)
+            last = read_message(line.rstrip())
+            if last.topic not in hidden:
+                say(last.message)
     timer.cancel()
     if process.returncode:
         # The advice after the cause is for an operator on this host.
-        raise RaftctlError(message.partition("; ")[0] or f"{argv[-1]} failed")
+        raise RaftctlError(last.cause or last.message or f"{argv[-1]} failed")
 
 
 def conclude(expected: Sequence[str], say: Say) -> None:
@@ -114,11 +110,9 @@ class StepRunner:
         steps.get(kind, self._update)()
 
     def _raftctl(self, *arguments: str) -> None:
-        def say(line: str) -> None:
-            if self._staged.deployment or not line.endswith("raftctl help undo"):  # a rollback follows that
-                self._say(line)
-
-        _run([*self._staged.program.argv, *arguments], say)
+        # A rollback takes the steps of `raftctl help undo` itself.
+        hidden = (output.BY_HAND,) if self._staged.deployment else (output.BY_HAND, output.UNDO)
+        _run([*self._staged.program.argv, *arguments], self._say, hidden)
 
     def _save(self) -> None:
         """Record what a rollback restores. An unfinished deployment is not worth going back to."""
@@ -214,10 +208,9 @@ class StepRunner:
             self._release_restart_lock()
         if change.upgrades or not is_running:
             overrides = Overrides.of_unit(installed_unit.find_unit(DEFAULT_CONFIG)[1])
-            options = [
-                *["--hardened"] * overrides.hardened,
-                *[f"--run-as={overrides.run_as}"] * bool(overrides.run_as),
-            ]
+            options = ["--hardened"] if overrides.hardened else []
+            if overrides.run_as:
+                options.append(f"--run-as={overrides.run_as}")
             self._raftctl("svcinstall", "--now", *options)
             if is_running:
                 self._raftctl("svcrestart")
@@ -256,7 +249,7 @@ class StepRunner:
         scripts = [name for name in staged.change.writes if name not in (CONFIG, staged.secret_name)]
         before = {name: file for name in scripts if (file := host_state.read_file(name))}
         self._write_files(staged.files)
-        self._raftctl("apply", *["--no-restart"] * staged.change.restarts)
+        self._raftctl("apply", *(["--no-restart"] if staged.change.restarts else []))
         status = ask_status()
         if not status or status.pause or status.resources.changes:
             return

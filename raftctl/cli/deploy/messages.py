@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import json
 from typing import NamedTuple, Optional, Union
 
 from raftctl.util import codec
@@ -58,7 +59,8 @@ class HostChange(NamedTuple):
     writes: tuple[str, ...] = ()
     removes: tuple[str, ...] = ()
     conflicts: tuple[str, ...] = ()  # those of `writes` whose content on the host is not from a deployment
-    drops: tuple[str, ...] = ()  # the active host's units, or its database, that config.json no longer has
+    drops: tuple[str, ...] = ()  # the active host's units that config.json no longer has
+    drops_database: bool = False
     reverts: tuple[str, ...] = ()  # the keys and files in which another operator's change would be undone
     last_operator: str = ""
     vip_problem: str = ""  # why this server could not hold a VIP that is new to it
@@ -112,6 +114,28 @@ class StepOutcome(NamedTuple):
 
     exit_status: int = 0
     error: str = ""
+
+
+class CommandMessage(NamedTuple):
+    """A line from a command that an agent runs; see `output.report`. Only an error has a `cause`."""
+
+    message: str
+    topic: str = ""
+    cause: str = ""
+
+
+def read_message(line: str) -> CommandMessage:
+    """Return the message in a line of output. Results are text, as are the messages of a packaged 2.0.0.
+
+    >>> read_message('{"message": "no disk; mount it", "cause": "no disk"}').cause
+    'no disk'
+    >>> read_message("{reloaded")
+    CommandMessage(message='{reloaded', topic='', cause='')
+    """
+    try:
+        return codec.decode(CommandMessage, json.loads(line))
+    except ValueError:
+        return CommandMessage(line)
 
 
 AgentRequest = Union[TakeSurvey, Stage, Perform, Conclude]

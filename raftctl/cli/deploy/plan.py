@@ -7,7 +7,6 @@ given by name, and those of `--skip` are absent.
 from __future__ import annotations
 
 import contextlib
-import re
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,6 +15,7 @@ from typing import NamedTuple
 from raftctl.cli.deploy.messages import HostChange, HostSurvey, StepKind
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import RaftctlError, TimedOut, UsageError
+from raftctl.util.releases import rank
 from raftctl.util.secret import Secret, parse_secrets
 from raftctl.version import __version__
 
@@ -44,7 +44,7 @@ class DeployStep(NamedTuple):
     def cost(self) -> str:
         """The end of the line that announces the step."""
         effect = "an outage unless a standby becomes ready" if self.is_sole else "a switchover"
-        return f", with {effect}" * self.moves
+        return f", with {effect}" if self.moves else ""
 
 
 def check_membership(facts: AllFacts, listed: Sequence[str]) -> None:
@@ -116,21 +116,18 @@ def find_overwritten(changes: AllChanges) -> Iterator[str]:
                 f"{host}: the directory may be outdated, because it undoes another operator's change to "
                 f"{', '.join(change.reverts)}; {change.last_operator} has deployed last"
             )
-        if change.installs and _rank(change.version) > _rank(__version__):
+        if change.installs and rank(change.version) > rank(__version__):
             yield f"{host}: raftctl {change.version} is installed, which is newer than {__version__}"
         for name in change.drops:
-            effect = _DROPPED_DATABASE if name.startswith('"') else _DROPPED_UNIT
-            yield f"{host}: config.json no longer has {name}, so {effect}"
+            yield f"{host}: config.json no longer has {name}, so {_DROPPED_UNIT}"
+        if change.drops_database:
+            yield f'{host}: config.json no longer has "replication", so {_DROPPED_DATABASE}'
 
 
 def check_vips(changes: AllChanges, servers: Sequence[str]) -> None:
     """Raise `UsageError` if a new VIP would leave none of `servers` able to lead. A skipped one may be."""
     if servers and all(host in changes and changes[host].vip_problem for host in servers):
         raise UsageError(f"no server can hold the VIP; on {servers[0]}: {changes[servers[0]].vip_problem}")
-
-
-def _rank(version: str) -> tuple[list[int], bool]:
-    return [int(number) for number in re.findall(r"\d+", version)[:3]], "dev" not in version
 
 
 def plan_deployment(facts: AllFacts, changes: AllChanges, deployment: str) -> list[DeployStep]:

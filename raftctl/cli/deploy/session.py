@@ -53,6 +53,11 @@ echo '{_NO_PYTHON}'
 exit
 }}
 """
+_SERVE = """
+with importable({digest!r}):
+    from raftctl.cli.deploy.agent import serve
+    serve()
+"""
 # How long a host may be silent: while it logs in, and in a step, whose commands have shorter deadlines.
 _LOGIN_S = 120.0
 _STEP_S = 2 * 3600.0
@@ -66,7 +71,7 @@ class OwnProgram:
     def __init__(self) -> None:
         files = pyz.contents()
         source = files["raftctl/cli/deploy/bootstrap.py"].decode()
-        self.starter = json.dumps(f"{source}\nmain({bootstrap.digest_sources(files)!r})").encode()
+        self.starter = json.dumps(source + _SERVE.format(digest=bootstrap.digest_sources(files))).encode()
         self._lock = threading.Lock()
         self._packed: dict[str, bytes] = {}
 
@@ -240,7 +245,7 @@ class _Channel:
                     if not (data := self._outbox.get(timeout=HEARTBEAT_S)):
                         return
                 except queue.Empty:
-                    data = b"\n" * self.has_heartbeat
+                    data = b"\n" if self.has_heartbeat else b""
 
     def _read_all(self) -> None:
         with not_none(self._process.stdout) as pipe:

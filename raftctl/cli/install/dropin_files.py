@@ -166,7 +166,10 @@ def _change(path: str, text: str) -> None:
 
 def report_dropins(changes: dict[str, str]) -> None:
     for path, text in changes.items():
-        output.report(f"{path}: {'written' if text else 'removed'}")
+        if text:
+            output.report(f"{path}: written", output.BY_HAND)
+        else:
+            output.report(f"{path}: removed")
 
 
 def release_units(host: SystemdHost, service_name: str) -> None:

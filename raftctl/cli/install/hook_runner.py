@@ -240,7 +240,7 @@ def _query_status(options: argparse.Namespace) -> StatusReply | None:
         return client.find(options).call(actions.STATUS, StatusRequest(no_output=True), _STATUS_TIMEOUT_S)
     except client.DaemonUnreachable as error:
         # A daemon whose reply is unreadable may well be running the resources.
-        if error.cause is client.ConnectFailure.BAD_REPLY and not options.force:
+        if error.failure is client.ConnectFailure.BAD_REPLY and not options.force:
             raise NotAllowed(
                 f"cannot check that the test is safe: {error}; use --force to run it anyway"
             ) from error

@@ -14,7 +14,9 @@ from raftctl.util.exit_status import DONE
 
 def run(options: argparse.Namespace) -> int:
     """Write the file `options.output`. A failed attempt leaves nothing behind."""
-    extra = f", with bytecode for Python {sys.version_info[0]}.{sys.version_info[1]}" * options.compile
+    extra = (
+        f", with bytecode for Python {sys.version_info[0]}.{sys.version_info[1]}" if options.compile else ""
+    )
     if options.deb:
         if options.compile:
             raise UsageError("--compile cannot be used with --deb: the package is for any Python version")

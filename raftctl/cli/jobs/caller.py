@@ -7,11 +7,9 @@ import os
 from raftctl.cli import output
 from raftctl.observe.report import StatusReply
 from raftctl.resources.systemd import systemctl
-from raftctl.util import process_groups
+from raftctl.util import cgroups, process_groups
 from raftctl.util.errors import RaftctlError
 from raftctl.util.quantities import MILLISECOND, SECOND
-
-CGROUP = "/proc/self/cgroup"
 
 
 def is_part_of_start(status: StatusReply, asked_s: float) -> bool:
@@ -33,8 +31,7 @@ def _is_below(supervisor: int) -> bool:
 
 def _is_in_unit(status: StatusReply, asked_s: float) -> bool:
     units = status.resources.units
-    with open(CGROUP, encoding="utf-8") as file:
-        paths = [line.split(":", 2)[2] for line in file.read().splitlines()]
+    paths = cgroups.read_paths().values()
     # systemd escapes a name that could clash with a controller's file by a leading underscore.
     names = (name.removeprefix("_") for path in paths for name in path.split("/"))
     own = next((name for name in names if name.endswith((".service", ".socket", ".mount"))), "")

@@ -18,7 +18,7 @@ from raftctl.config.interpreter import read_interpreter
 from raftctl.kv.records import parse_record
 from raftctl.util import codec
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.errors import RaftctlError, UsageError, full_text
 from raftctl.util.exit_status import CANNOT_EXECUTE, COMMAND_NOT_FOUND, OWN_FAILURE
 
 T = TypeVar("T")
@@ -82,11 +82,6 @@ def decode(record_type: type[T], item: Item) -> T:
         raise JobError(f"{item.key} has an invalid value; to reset it, run: {reset}") from None
 
 
-def explain(error: RaftctlError) -> str:
-    """Return the message of `error`, followed by its hint if it has one."""
-    return "; ".join(filter(None, (str(error), getattr(error, "hint", ""))))
-
-
 def shell_status(returncode: int) -> int:
     return 128 - returncode if returncode < 0 else returncode
 
@@ -102,7 +97,7 @@ class Outage:
             self._report_at_s = time.monotonic() + _REPORT_AFTER_S
         elif time.monotonic() >= self._report_at_s:
             self._report_at_s = float("inf")
-            output.report(f"still trying: {explain(error)}")
+            output.report(f"still trying: {full_text(error)}")
         time.sleep(_BUSY_RETRY_S if getattr(error, "code", None) == ErrorCode.BUSY.value else _RETRY_S)
 
     def end(self) -> None:

@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 from raftctl import client
 from raftctl.cli import output
-from raftctl.cli.jobs.common import JobError, Outage, check_arguments, check_command, decode, encode, explain
+from raftctl.cli.jobs.common import JobError, Outage, check_arguments, check_command, decode, encode
 from raftctl.cli.jobs.enforcer import Enforcer
 from raftctl.client import DEFAULT_TIMEOUT_S, Client, CompareFailed, Unavailable
 from raftctl.kv.locks import LOCK_PREFIX, LockRecord
 from raftctl.util import clock
-from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError
+from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError, full_text
 from raftctl.util.exit_status import DONE, INTERRUPTED_BY_CLUSTER
 from raftctl.util.fs import reason
 from raftctl.util.instants import LONG_AGO
@@ -91,10 +91,10 @@ class Lock:
                 raise Unavailable(RaftctlError("the write took more than a third of the TTL; increase --ttl"))
             except (Unavailable, OutcomeUnknown) as error:
                 if time.monotonic() >= give_up_s:
-                    raise JobError(f"cannot acquire {self.name}: {explain(error)}") from None
+                    raise JobError(f"cannot acquire {self.name}: {full_text(error)}") from None
                 outage.pause(error)
             except RaftctlError as error:
-                raise JobError(f"cannot acquire {self.name}: {explain(error)}") from None
+                raise JobError(f"cannot acquire {self.name}: {full_text(error)}") from None
 
     def is_valid(self, span_ns: int) -> bool:
         return clock.now().within(self.renewed.plus(span_ns))
@@ -138,7 +138,7 @@ class Lock:
                 self.may_release = self._reread()
             except RaftctlError as error:
                 if self.may_release and time.monotonic() >= end_s:
-                    output.report(f"cannot release {self.name}, so it will expire: {explain(error)}")
+                    output.report(f"cannot release {self.name}, so it will expire: {full_text(error)}")
                     return
                 time.sleep(_RETRY_S)
 

@@ -97,6 +97,35 @@ class DatabaseActivity(enum.Enum):
     FOLLOWING = "following"
 
 
+class Verb(enum.Enum):
+    POSITION = "position"
+    PROMOTE = "promote"
+    DEMOTE = "demote"
+    SAVE = "save"
+    FOLLOW = "follow"
+
+
+class VerbError(NamedTuple):
+    """Why `verb` has failed. Its `output` is only for trusted clients. Members send it as one string.
+
+    >>> VerbError.decode("follow: status 1: cannot connect: refused")
+    VerbError(verb='follow', status='status 1', output='cannot connect: refused')
+    >>> VerbError("save", "timed out").encode()
+    'save: timed out'
+    """
+
+    verb: str = ""
+    status: str = ""
+    output: str = ""
+
+    def encode(self) -> str:
+        return ": ".join(filter(None, self))
+
+    @staticmethod
+    def decode(text: str) -> VerbError:
+        return VerbError(*text.split(": ", 2))
+
+
 class DatabaseReport(NamedTuple):
     """What the supervisor tells its node after each `position`, and whenever another field changes."""
 
@@ -117,7 +146,7 @@ class DatabaseReport(NamedTuple):
     progress: str = ""
     """The last line that it has printed."""
     error: str = ""
-    """Why the last verb failed, until it succeeds."""
+    """Why the last verb failed, until it succeeds; see `VerbError`."""
     saved: tuple[str, ...] = ()
     """The paths of the saved copies that still exist."""
 

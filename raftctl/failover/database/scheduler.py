@@ -26,6 +26,8 @@ from raftctl.failover.database.rules import (
     DatabaseRole,
     DataPosition,
     ReplicationView,
+    Verb,
+    VerbError,
 )
 from raftctl.failover.health import backoff_ns
 from raftctl.failover.model import DATABASE, AgentMode, Call, Completed, Fault, Now
@@ -47,14 +49,6 @@ _RESTARTED = Cause(
 _NOT_CHOSEN = Cause(Reason.RESOURCE_FAILED, DATABASE, "the cluster has not chosen this database")
 # With these, a start has failed before `promote` could run.
 NOT_PROMOTED = (_RESTARTED, _NOT_CHOSEN)
-
-
-class Verb(enum.Enum):
-    POSITION = "position"
-    PROMOTE = "promote"
-    DEMOTE = "demote"
-    SAVE = "save"
-    FOLLOW = "follow"
 
 
 _ACTIVITIES = {Verb.SAVE: DatabaseActivity.SAVING, Verb.FOLLOW: DatabaseActivity.FOLLOWING}
@@ -267,23 +261,24 @@ class VerbScheduler:
         was_interrupted = self._is_interrupted
         self.running = None
         self._is_interrupted = self._is_gated = False
-        error = error and f"{run.verb.value}: {error}"
+        failure = VerbError(run.verb.value, error) if error else None
         if run.verb is Verb.POSITION:
             position, pid = rules.parse_position("" if error else line)
             is_down = position.role is DatabaseRole.DOWN
-            self._poll_error = error or ("position: its last line is not a position" if is_down else "")
+            failure = failure or VerbError(run.verb.value, "its last line is not a position")
+            self._poll_error = failure.encode() if is_down else ""
             self._on_position(now, position, pid)
             return
         if run.verb in _ACTIVITIES:
             self._report = self._report._replace(activity=DatabaseActivity.NONE, since=0.0)
             self.has_news = True
         if not was_interrupted:
-            (self._on_copy_end if run.verb in _ACTIVITIES else self._on_switch_end)(now, run, error, line)
+            (self._on_copy_end if run.verb in _ACTIVITIES else self._on_switch_end)(now, run, failure, line)
         if self._poll_at_ns == _NEVER_NS:
             self._poll_at_ns = 0
 
-    def _on_switch_end(self, now: Now, run: VerbRun, error: str, line: str) -> None:
-        self._error = error
+    def _on_switch_end(self, now: Now, run: VerbRun, failure: VerbError | None, line: str) -> None:
+        self._error = error = failure.encode() if failure else ""
         is_start = run.verb is Verb.PROMOTE
         if self.phase is not (DatabasePhase.PROMOTING if is_start else DatabasePhase.DEMOTING):
             return
@@ -298,11 +293,11 @@ class VerbScheduler:
         if position.role is not DatabaseRole.DOWN or self._has_failed:
             self._on_position(now, position, pid)
 
-    def _on_copy_end(self, now: Now, run: VerbRun, error: str, line: str) -> None:
+    def _on_copy_end(self, now: Now, run: VerbRun, failure: VerbError | None, line: str) -> None:
         data = not_none(self.data)
         # What these two verbs print is public, as their progress.
-        self._error = ": ".join(filter(None, (error, line))) if error else ""
-        if error:
+        self._error = failure._replace(output=line).encode() if failure else ""
+        if failure:
             self._failures += 1
             self._retry_at_ns = now.ns + backoff_ns(self._failures)
         elif run.verb is Verb.SAVE:

@@ -360,7 +360,9 @@ class UnitWatch:
         away_ns = _duration_ns(self._away_since_ns, name, now_ns, holds=not status.is_active)
         down_ns = _duration_ns(self._down_since_ns, name, now_ns, holds=status.is_down)
         if (status.is_down and _has_crashed(status)) or hangs_after_crash(now_ns, status):
-            return Cause(Reason.RESOURCE_FAILED, name, result_text(status))
+            return Cause(
+                Reason.RESOURCE_FAILED, name, result_text(status), was_killed=status.result == "signal"
+            )
         if down_ns >= STOPPED_GRACE_NS:
             return Cause(Reason.STOPPED_EXTERNALLY, name)
         if status.active is Activity.AUTO_RESTART and away_ns >= DOWN_LIMIT_NS:

@@ -8,12 +8,11 @@ from typing import Callable
 
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.database.following import LocalData
-from raftctl.failover.database.rules import DatabaseActivity, DatabaseReport, ReplicationView
+from raftctl.failover.database.rules import DatabaseActivity, DatabaseReport, ReplicationView, Verb
 from raftctl.failover.database.scheduler import (
     POLL_NS,
     POSITION_TIMEOUT_NS,
     DatabasePhase,
-    Verb,
     VerbAction,
     VerbControl,
     VerbRun,
@@ -47,8 +46,8 @@ def prepare_verb(
     environment = {
         **hook_environment(os.environ, document),
         "RAFTCTL_PROMOTION": run.promotion,
-        "RAFTCTL_DISCARD": "1" * run.may_discard,
-        "RAFTCTL_PLANNED": "1" * run.is_planned,
+        "RAFTCTL_DISCARD": "1" if run.may_discard else "",
+        "RAFTCTL_PLANNED": "1" if run.is_planned else "",
     }
     arguments = [run.verb.value, parse(run.source).host] if run.verb is Verb.FOLLOW else [run.verb.value]
     script = Script((*agent.argv, *arguments), _TIMEOUTS_NS.get(run.verb, agent.timeout_ns))
@@ -205,9 +204,10 @@ class DatabaseDriver(Driver):
     def _explain(self, run: VerbRun) -> str:
         position = self.scheduler.report.position
         where = f"{position.history} {position.offset}" if position.is_known else position.history
+        replaces = ", whose data replaces it" if run.may_discard else ""
         why = {
             Verb.SAVE: "the primary may lack its writes",
-            Verb.FOLLOW: f"the primary is {run.source}{', whose data replaces it' * run.may_discard}",
+            Verb.FOLLOW: f"the primary is {run.source}{replaces}",
             Verb.DEMOTE: "it is a primary without the lease"
             if self.scheduler.mode is AgentMode.STANDBY
             else "",

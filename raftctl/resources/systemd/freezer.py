@@ -13,8 +13,9 @@ import errno
 import os
 import signal
 
+from raftctl.util import cgroups
+
 ROOT = "/sys/fs/cgroup"
-PROC = "/proc"
 _CHILD = "raftctl-frozen"
 # A process may fork just before it is moved.
 _ROUNDS = 20
@@ -53,9 +54,12 @@ def _move_processes(path: str) -> None:
 
 
 def is_outside(pid: int, cgroup: str) -> bool:
-    """Return True if the process `pid` exists, but `freeze` would miss it; see cgroups(7)."""
-    places = (line[3:] for line in _read_if_present(f"{PROC}/{pid}/cgroup").splitlines() if line[:3] == "0::")
-    return any(not f"{place}/".startswith(f"{cgroup}/") for place in places)
+    """Return True if the process `pid` exists, but `freeze` would miss it."""
+    try:
+        place = cgroups.read_paths(pid).get(cgroups.UNIFIED, cgroup)
+    except OSError:
+        return False
+    return not f"{place}/".startswith(f"{cgroup}/")
 
 
 def find_frozen(cgroup: str) -> list[int]:
@@ -88,7 +92,7 @@ def awaits_disk(cgroup: str) -> bool:
     """Return True if a thread of the unit is in uninterruptible sleep, as during fsync; see proc(5)."""
     paths = (f"{ROOT}{cgroup}{child}/cgroup.threads" for child in ("", f"/{_CHILD}"))
     threads = (thread for path in paths for thread in _read_if_present(path).split())
-    stats = (_read_if_present(f"{PROC}/{thread}/task/{thread}/stat") for thread in threads)
+    stats = (_read_if_present(f"{cgroups.PROC}/{thread}/task/{thread}/stat") for thread in threads)
     return any(stat.rpartition(") ")[2].startswith("D") for stat in stats)
 
 

@@ -17,7 +17,8 @@ from typing import Callable
 
 from raftctl import ipc
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.database.scheduler import Verb, VerbRun
+from raftctl.failover.database.rules import Verb
+from raftctl.failover.database.scheduler import VerbRun
 from raftctl.failover.model import DATABASE, Report, Script
 from raftctl.failover.notify.events import Facts
 from raftctl.failover.units.stop import KillReason

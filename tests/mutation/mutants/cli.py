@@ -78,10 +78,10 @@ MUTANTS = (
     ),
     Mutant(
         "deploy_overwrites_an_edit",
-        "cli/deploy/host_check.py",
-        "if name in present and name not in ours and",
+        "cli/deploy/comparison.py",
+        "if name in host.files and name not in own and",
         "if False and",
-        ("system install/deploy",),
+        ("unit cli/deploy/comparison",),
     ),
     Mutant(
         "apply_ignores_procedures",
@@ -107,8 +107,8 @@ MUTANTS = (
     Mutant(
         "new_member_keeps_its_votes_in_memory",
         "cli/install/added_hazards.py",
-        "if in_memory and not _has_run_in_memory(node):",
-        "if False:",
+        "filter(_is_new_to_host, found)",
+        "()",
         ("unit preflight/hazards",),
     ),
     Mutant(
@@ -148,7 +148,7 @@ MUTANTS = (
     ),
     Mutant(
         "svcuninstall_ignores_a_failed_stop",
-        "cli/install/svcinstall.py",
+        "cli/install/svcuninstall.py",
         "            _stop_resources(host, name, text)",
         "            pass",
         ("unit cli/install/svcinstall",),
@@ -378,15 +378,15 @@ MUTANTS = (
     Mutant(
         "first_installation_accepts_a_hazard",
         "cli/install/added_hazards.py",
-        "if changes is None and not hazards.has_cluster_run(node):",
-        "if False:",
+        "changes is not None or hazards.has_cluster_run(node)",
+        "True",
         ("unit preflight/hazards",),
     ),
     Mutant(
         "copy_adds_a_hazard",
         "cli/install/added_hazards.py",
-        "return hazards.find_accepted(find_service(loaded), installed, node)",
-        "return None",
+        "return find_service(loaded), installed",
+        "return service, None",
         ("unit preflight/hazards",),
     ),
     Mutant(

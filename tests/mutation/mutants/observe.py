@@ -29,8 +29,8 @@ MUTANTS = (
     Mutant(
         "agent_error_output_is_public",
         "observe/databases.py",
-        "None if with_output else 2",
-        "None",
+        "report.error if with_output else",
+        "report.error if True else",
         ("unit observe/databases",),
     ),
     # --- P8: the HTTP pages

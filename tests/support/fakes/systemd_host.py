@@ -2,7 +2,7 @@
 
 import argparse
 
-from raftctl.cli.install import svcinstall, systemd_host
+from raftctl.cli.install import svcinstall, svcuninstall, systemd_host
 from support.samples.config_files import SINGLE, write_config
 
 SYSTEMCTL = """#!/bin/sh
@@ -54,7 +54,7 @@ class World:
         return svcinstall.install(self.options(**options), host or self.host)
 
     def uninstall(self, host=None, **options):
-        return svcinstall.uninstall(self.options(**options), host or self.host)
+        return svcuninstall.uninstall(self.options(**options), host or self.host)
 
     def options(self, **given):
         return argparse.Namespace(

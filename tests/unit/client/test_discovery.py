@@ -267,7 +267,7 @@ def test_refused_remote_port_hint_mentions_command_host():
 def assert_no_request_is_sent(daemon, listener, cause):
     with pytest.raises(client.DaemonUnreachable) as caught:
         daemon.call(actions.STATE, actions.Empty(), 1.0)
-    assert caught.value.cause is cause
+    assert caught.value.failure is cause
     with listener.accept()[0] as accepted:
         assert accepted.recv(100) == b""
 

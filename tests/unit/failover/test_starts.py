@@ -91,7 +91,7 @@ def test_p5_a_unit_that_fails_before_it_has_stayed_up_has_not_started(up_ns, ver
 @pytest.mark.parametrize(
     "cause",
     [
-        EXITED._replace(detail=result_text(UnitStatus(result="signal"))),
+        EXITED._replace(was_killed=True),
         Cause(Reason.STOPPED_EXTERNALLY, WEB.name),
     ],
 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +13,7 @@ from raftctl.failover.model import Script
 from raftctl.failover.units.status import UnitStatus
 from raftctl.preflight import database_check, rules
 from raftctl.preflight.site import Manager, Service
+from raftctl.util import cgroups
 from raftctl.util.quantities import SECOND
 
 UNIT = "postgresql@15-main.service"
@@ -63,10 +63,11 @@ def test_p10_a_service_that_cannot_enforce_the_lease_or_save_is_refused(
     ],
 )
 def test_p10_a_database_that_is_listed_or_stops_before_raftctl_is_refused(
-    server, monkeypatch, cgroup, managed, before, subjects
+    server, tmp_path, monkeypatch, cgroup, managed, before, subjects
 ):
-    files = {"/proc/77/cgroup": cgroup}
-    monkeypatch.setattr(database_check, "open", lambda path, **_: io.StringIO(files[path]), raising=False)
+    (tmp_path / "77").mkdir()
+    (tmp_path / "77/cgroup").write_text(cgroup)
+    monkeypatch.setattr(cgroups, "PROC", str(tmp_path))
     units = SimpleNamespace(
         managed=managed,
         query=lambda names: {name: UnitStatus(before=tuple(before.get(name, ()))) for name in names},

@@ -298,7 +298,7 @@ def test_a_reload_does_not_fail_because_the_hazards_take_too_long(host, monkeypa
 def test_a_witness_may_become_a_server_of_a_site_with_a_hazard(host):
     before = host.configure("a.mount", priority=0)
     after = host.configure("a.mount")
-    assert hazards.find_accepted(find_service(before), *before.nodes, *after.nodes) == ("fstab:a.mount",)
+    assert hazards.find_baseline(find_service(before), *before.nodes, *after.nodes).keys == ("fstab:a.mount",)
 
 
 def test_a_file_that_cannot_be_read_is_no_evidence(host):
@@ -322,7 +322,7 @@ def test_the_watch_runs_the_rules_again_only_after_a_change(host, monkeypatch):
 
     def poll():
         polls.pop()()
-        return len(runs), [len(report.texts) for report in reports]
+        return len(runs), [len(report.causes) for report in reports]
 
     assert poll() == poll() == (1, [1])
     (host.directory / "generator").mkdir()

@@ -95,7 +95,7 @@ def test_file_loads_but_check_config_and_an_edit_are_refused(configure, capfd, k
     assert main(["check-config", loaded.path]) == USAGE
     assert cause in capfd.readouterr().err.splitlines()[-1]
     assert not hazards.is_harmless([*keys])
-    assert hazards.find_accepted(find_service(clean), *clean.nodes, *loaded.nodes) == ()
+    assert hazards.find_baseline(find_service(clean), *clean.nodes, *loaded.nodes) == hazards.Baseline()
 
 
 @pytest.mark.parametrize(("keys", "cause"), OCTAL)
@@ -163,7 +163,7 @@ def test_edit_that_drops_a_script_does_not_touch_it(configure, monkeypatch, tmp_
         monkeypatch.setattr(
             os, name, lambda path, *args, call=call, **more: touched.append(path) or call(path, *args, **more)
         )
-    accepted = hazards.find_accepted(find_service(before), *before.nodes, *after.nodes)
+    accepted = hazards.find_baseline(find_service(before), *before.nodes, *after.nodes).keys
     assert accepted == (f"encoding:monitor {tmp_path}/plain-wide.sh",)
     assert not {"a.sh", "b.sh", "c.py"} & set(map(os.path.basename, touched))
 

@@ -19,7 +19,7 @@ from support.fakes.hook_processes import (
 )
 
 from raftctl import ipc
-from raftctl.failover.causes import Reason
+from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Eligibility, Journal, Kind, Notice, Resource, Script, State
 from raftctl.failover.notices import decode_notice
@@ -218,7 +218,7 @@ def test_p5_a_failed_leader_hook_is_reported_with_its_status_and_last_line_until
         last().emit(line)
     last().exit(FAILED)
     (failure,) = world.report.failures
-    assert failure.cause == (Reason.SCRIPT_FAILED, "leader", "status 1", "no such device")
+    assert failure.cause == Cause(Reason.SCRIPT_FAILED, "leader", "status 1", "no such device")
     assert [message.event.value for message in sent(world, ipc.SupervisorEvent)] == ["hook-failed"]
     exit_all()
     assert world.report.eligibility is Eligibility.INELIGIBLE

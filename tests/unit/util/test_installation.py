@@ -12,7 +12,7 @@ import zipfile
 import pytest
 from support.paths import TOP
 
-from raftctl.util import installation
+from raftctl.util import cgroups, installation
 from raftctl.util.errors import RaftctlError
 from raftctl.util.installation import program, read_resource
 
@@ -87,6 +87,6 @@ def test_child_inherits_the_interpreter_options(options):
 def test_daemon_command_uses_systemctl_only_under_systemd(monkeypatch):
     assert installation.daemon_command("reload", "raft-web") == f"kill -HUP {os.getppid()}"
     cgroup = "0::/system.slice/raft-web.service\n"
-    monkeypatch.setattr(installation, "open", lambda *_, **given: io.StringIO(cgroup), raising=False)
+    monkeypatch.setattr(cgroups, "open", lambda *_, **given: io.StringIO(cgroup), raising=False)
     assert installation.daemon_command("reload", "raft-web") == "systemctl reload raft-web"
     assert "start it again" in installation.daemon_command("restart", "web")

@@ -192,7 +192,7 @@ def test_only_overwrite_drops_a_service():
 
 
 def test_the_standbys_are_to_be_drained_before_replication_is_dropped():
-    (line,) = plan.find_overwritten({"h1": HostChange(drops=('"replication"',))})
+    (line,) = plan.find_overwritten({"h1": HostChange(drops_database=True)})
     assert "read-only" in line and "drain" in line
 
 

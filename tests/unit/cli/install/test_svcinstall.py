@@ -21,7 +21,7 @@ from support.keys import write_secret
 from support.samples.config_files import CLUSTER, SINGLE, write_config
 
 import raftctl
-from raftctl.cli.install import svcinstall, systemd_host
+from raftctl.cli.install import extras, svcinstall, svcuninstall, systemd_host
 from raftctl.config import installed_unit, locate
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.journal import encode_journal
@@ -519,7 +519,7 @@ def test_p6_uninstall_heeds_the_journal_of_a_service_that_runs_as_another_user(
 @pytest.mark.parametrize("has_rebooted", [False, True])
 def test_the_failed_stop_of_a_stopped_service_counts_until_a_reboot(world, data, monkeypatch, has_rebooted):
     last = contextlib.nullcontext(SimpleNamespace(has_exited=not has_rebooted))
-    monkeypatch.setattr(svcinstall, "locked_directory", lambda path, deadline_s: last)
+    monkeypatch.setattr(svcuninstall, "locked_directory", lambda path, deadline_s: last)
     write_journal(data, encode_journal(STOP_FAILED))
     with contextlib.nullcontext() if has_rebooted else pytest.raises(NotAllowed, match="systemctl start"):
         world.uninstall()
@@ -542,8 +542,8 @@ def test_uninstall_is_refused_while_a_unit_is_frozen_in_its_stop(world, monkeypa
     (child / "cgroup.procs").write_text("7\n")
     (child / "cgroup.freeze").write_text("1\n")
     (world.directory / "systemctl").write_text('#!/bin/sh\n[ "$1" != show ] || echo /app.service\n')
-    monkeypatch.setattr(svcinstall.freezer, "ROOT", str(world.directory))
-    monkeypatch.setattr(svcinstall.dropins, "read_installed", lambda *_: {"app.service": ""})
+    monkeypatch.setattr(svcuninstall.freezer, "ROOT", str(world.directory))
+    monkeypatch.setattr(svcuninstall.dropins, "read_installed", lambda *_: {"app.service": ""})
     with pytest.raises(NotAllowed, match="is frozen"):
         world.uninstall()
     assert world.unit.exists()
@@ -606,9 +606,9 @@ def test_the_hint_for_a_cluster_file_names_a_node(world, capsys):
 def shared(world, monkeypatch):
     """Return the directory for pages and completions of a host whose group raftctl is the file `group`."""
     group = world.directory / "group"
-    monkeypatch.setattr(svcinstall, "group_id", lambda name: 77 if group.exists() else None)
+    monkeypatch.setattr(extras, "group_id", lambda name: 77 if group.exists() else None)
     monkeypatch.setattr(
-        svcinstall.grp, "getgrnam", lambda name: argparse.Namespace(gr_mem=group.read_text().split())
+        extras.grp, "getgrnam", lambda name: argparse.Namespace(gr_mem=group.read_text().split())
     )
     directory = world.directory / "share"
     world.host = world.host._replace(

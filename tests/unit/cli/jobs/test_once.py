@@ -25,6 +25,7 @@ from raftctl.observe.report import (
     StateReply,
     StatusReply,
 )
+from raftctl.util import cgroups
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import OutcomeUnknown, Unreachable
 from raftctl.util.exit_status import (
@@ -445,10 +446,11 @@ def test_job_of_a_hook_that_lost_its_environment_does_not_wait(cluster):
     ],
 )
 def test_job_does_not_wait_for_the_unit_that_invokes_it(cluster, monkeypatch, tmp_path, cgroup, started_s):
-    (tmp_path / "cgroup").write_text(cgroup + "\n")
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self/cgroup").write_text(cgroup + "\n")
     statuses = {"app.service": UnitStatus(), "db.service": UnitStatus(alias_of="database.service")}
     above = {"migrate.service": ["app.service"], "cron.service": ["multi-user.target"]}
-    monkeypatch.setattr(caller, "CGROUP", str(tmp_path / "cgroup"))
+    monkeypatch.setattr(cgroups, "PROC", str(tmp_path))
     monkeypatch.setattr(
         caller.systemctl, "query", lambda units: {unit: statuses.get(unit, UnitStatus()) for unit in units}
     )
@@ -465,9 +467,10 @@ def test_job_does_not_wait_for_the_unit_that_invokes_it(cluster, monkeypatch, tm
 def test_job_of_a_unit_that_a_hook_has_started_does_not_wait(
     cluster, monkeypatch, tmp_path, age_s, triggers, started_s
 ):
-    (tmp_path / "cgroup").write_text("0::/system.slice/app.service\n")
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self/cgroup").write_text("0::/system.slice/app.service\n")
     status = UnitStatus(start_began_ns=(START - age_s) * 10**9, triggers=triggers)
-    monkeypatch.setattr(caller, "CGROUP", str(tmp_path / "cgroup"))
+    monkeypatch.setattr(cgroups, "PROC", str(tmp_path))
     monkeypatch.setattr(caller.systemctl, "query", lambda units: {"app.service": status})
     monkeypatch.setattr(caller.systemctl, "find_dependents", lambda unit: [unit])
     cluster.is_starting = True  # for 2 s so far

@@ -40,6 +40,14 @@ def test_p5_a_crash_without_a_restart_is_a_failure_at_once():
     assert faults((0, ACTIVE), (1, CRASHED)) == [(1, Reason.RESOURCE_FAILED, WEB)]
 
 
+@pytest.mark.parametrize(
+    ("result", "was_killed"), [("signal", True), ("core-dump", False), ("exit-code", False)]
+)
+def test_a_crash_says_whether_the_unit_was_killed(result, was_killed):
+    (cause,) = UnitWatch(WEB, STARTED_NS).observe(0, {WEB: CRASHED._replace(result=result)})
+    assert cause.was_killed is was_killed
+
+
 def test_p5_each_automatic_restart_counts_once_even_across_a_manual_restart():
     polls = [(second, ACTIVE._replace(restarts=count)) for second, count in enumerate((7, 7, 9, 9, 0, 2, 1))]
     assert faults(*polls) == [(second, Reason.RESTARTED, WEB) for second in (2, 2, 5, 5, 6)]

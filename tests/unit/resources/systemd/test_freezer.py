@@ -17,6 +17,7 @@ from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import freezer
 from raftctl.resources.systemd.driver import UnitDriver
 from raftctl.resources.systemd.kills import KillRecorder
+from raftctl.util import cgroups
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
 
@@ -156,7 +157,7 @@ def test_p6_a_freeze_that_systemd_does_not_confirm_becomes_a_kill(host):
     ],
 )
 def test_p6_a_main_process_that_has_left_its_unit_is_killed(host, tmp_path, monkeypatch, place, event):
-    monkeypatch.setattr(freezer, "PROC", str(tmp_path / "proc"))
+    monkeypatch.setattr(cgroups, "PROC", str(tmp_path / "proc"))
     if place:
         (tmp_path / "proc/4242").mkdir(parents=True)
         (tmp_path / "proc/4242/cgroup").write_text(f"1:net_cls:/\n0::{place}\n")
