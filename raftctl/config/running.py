@@ -47,8 +47,6 @@ def find(
         node = _read_node(config, data_dir)
         if node and node.matches(choice):
             return node
-        if any(map(_has_no_record, locate.sockets_of(data_dir))):
-            return written
     if choice is None and len(locate.choices(path, environ, keys)) > 1:
         return None
     nodes = [node for node in _search(config, environ) if node.matches(choice)]
@@ -84,11 +82,6 @@ def _recorded_files(data_dirs: Sequence[str]) -> list[str]:
         except (OSError, KeyError, ValueError):
             continue  # no node that this user could reach
     return []
-
-
-def _has_no_record(socket: str) -> bool:
-    """Return True for the socket of a release that keeps no record, which only the file can identify."""
-    return os.path.lexists(socket) and not os.path.lexists(record_path(socket))
 
 
 def _search(config: str, environ: Mapping[str, str]) -> list[Location]:

@@ -6,8 +6,7 @@ cluster/leadership/maintenance.py propose these entries.
 
 A record can also say that no time is enough, so that its successor *needs proof* (P6.9). Format level 1 has
 no field for that, and limits both durations. So such a record has the longest delay, and `_NO_LIMIT_NS` is
-added to its stop limit. Every release stores and merges these numbers alike. One that does not know their
-meaning waits for an hour, or until it has proof.
+added to its stop limit. Every release stores and merges these numbers alike.
 """
 
 from __future__ import annotations

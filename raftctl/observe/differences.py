@@ -45,7 +45,7 @@ def describe_safeguards(node: NodeConfig) -> dict[str, str]:
 
 def compare_safeguards(reports: Mapping[str, MemberReport]) -> Iterator[Problem]:
     """Yield a problem for each key that differs. A server that does not report a key is left out."""
-    for key, values in by_key({name: report.safeguards or {} for name, report in reports.items()}).items():
+    for key, values in by_key({name: report.safeguards for name, report in reports.items()}).items():
         yield from if_different(ProblemCode.SAFEGUARDS_DIFFER, values, key)
 
 

@@ -100,8 +100,8 @@ def check_run(status: StatusReply, before: StatusReply, address: str, *, has_las
             raise RaftctlError(problem.problem)
     if not (report and active) or report.resources.waiting_for:
         return f"the resources are not all running on {name}"
-    # 1.6.19 keeps no record. Any other host must have noted this run before the resources leave.
-    is_noted = report.last_run_at is None or report.last_run_at != (earlier and earlier.last_run_at)
+    # The host must have noted this run before the resources leave.
+    is_noted = report.last_run_at != (earlier and earlier.last_run_at)
     if has_lasted and _has_passed(report) and is_noted:
         return ""
     return f"the resources on {name} must stay up for {PROOF_S} s, and pass any monitors"

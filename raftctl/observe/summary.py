@@ -158,10 +158,10 @@ def database_notes(members: Sequence[MemberRow]) -> list[tuple[str, str]]:
 
 
 def describe_last_run(status: StatusReply, row: MemberRow, unix_time: float) -> str:
-    """Say when a standby last ran the resources; return "" for other members, or if it does not tell."""
+    """Say when a standby last ran the resources; return "" for other members."""
     report = row.report
     is_active = row.address == status.pause.runs_at if status.pause else row.is_leader
-    if is_active or not (report and row.can_run) or report.last_run_at is None:
+    if is_active or not (report and row.can_run):
         return ""
     if not report.last_run_at:
         return "is not known to have run the resources"

@@ -29,7 +29,6 @@ from raftctl.preflight import (
     settings_check,
     starter_check,
     unit_check,
-    upgrade_check,
     vip_check,
     watchdog_check,
 )
@@ -172,7 +171,6 @@ RULES = (
     Rule("possible-timer-group", DefectKind.ADVICE, unit_check.check_possible_timer_groups),
     Rule("vip", DefectKind.ADVICE, vip_check.check_surroundings),
     Rule("idle-watchdog", DefectKind.ADVICE, watchdog_check.check_idle_device),
-    Rule("upgrade", DefectKind.ADVICE, upgrade_check.check_defaults),
 )
 
 

@@ -40,8 +40,6 @@ class Service(NamedTuple):
     """Those of the `svcinstall` that is about to make it run this program. None: it keeps its program."""
     is_hardened: bool = False
     """By the key, or by the option of `svcinstall`."""
-    precedes_release_2: bool = False
-    """The daemon is known to run an earlier release."""
 
     @property
     def is_root(self) -> bool:

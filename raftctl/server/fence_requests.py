@@ -42,7 +42,7 @@ class FenceTestHandlers:
         self._notify = notify
 
     def test_all(self, request: Empty, timeout_s: float, caller: Caller) -> FenceTestReply:
-        """Run the test on every server. The reply omits those that are down or do not know the request."""
+        """Run the test on every server. The reply omits those that are down."""
         end_s = time.monotonic() + timeout_s
         others = self._handle.call(lambda node, now: find_targets(node), timeout_s).servers
         replies = fetch_reports(self._pending, FENCE_TOPIC, others, timeout_s)

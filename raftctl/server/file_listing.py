@@ -73,12 +73,7 @@ def compare_servers(
     config: NodeConfig, members: Sequence[MemberRow], pending: PendingRequests, timeout_s: float
 ) -> list[Problem]:
     """Fetch the lists of all servers within `timeout_s`, and return the findings of `doctor`."""
-    servers = [
-        row
-        for row in members
-        # A release that reports no safeguards has no list either.
-        if row.report and row.report.safeguards and not row.is_witness
-    ]
+    servers = [row for row in members if row.report and not row.is_witness]
     if len(servers) < 2:
         return []
     deadline_s = time.monotonic() + timeout_s

@@ -23,10 +23,11 @@ def unused_vips(monkeypatch):
 @pytest.fixture(autouse=True)
 def silent_members(monkeypatch):
     """Keep the preflight from dialing the members that a test's configuration names."""
-    monkeypatch.setattr(
-        "raftctl.preflight.hazards.probe",
-        lambda addresses, *_: {str(each): ProbeResult(None) for each in addresses},
-    )
+    for module in ("preflight.hazards", "cli.install.old_releases"):
+        monkeypatch.setattr(
+            f"raftctl.{module}.probe",
+            lambda addresses, *_: {str(each): ProbeResult(None) for each in addresses},
+        )
 
 
 @pytest.fixture(autouse=True)

@@ -272,7 +272,7 @@ def _describe_fences(status: StatusReply, fences: Sequence[actions.ServerFence])
     for row in (row for row in status.members if row.is_server and has_fence):
         fence = found.get(row.address)
         if fence is None:
-            yield f"{row.name}: its fence was not tested, because it may run an older release of raftctl"
+            yield f"{row.name}: its fence was not tested, because that host did not answer"
         elif fence.has_test:
             yield f"{row.name}: its fence test passed"
         elif fence.has_fence:

@@ -126,7 +126,7 @@ def _reduce_config(path: str, witness: NodeConfig) -> bytes:
                 e: hook for e, hook in value.items() if schema.event_named(e) in dict(witness.events)
             }
         elif key.name == "fence" and witness.fence_is_required:
-            # A witness heeds "required". Release 1 would take "manual" for an optional fence's script.
+            # A witness heeds "required". It needs no script, and must not get its arguments.
             kept[name] = {"run": "false", "required": True}
         elif key.on_witness is OnWitness.KEPT:
             kept[name] = value

@@ -18,7 +18,7 @@ from raftctl.cli.deploy.comparison import CurrentHost, WantedFiles, WantedSettin
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.host_state import HostProgram
 from raftctl.cli.deploy.messages import CONFIG, HostChange, SiteFile, Stage
-from raftctl.cli.install import added_hazards, apply, svcinstall
+from raftctl.cli.install import added_hazards, apply, old_releases, svcinstall
 from raftctl.cli.install.systemd_host import BOOTED, SystemdHost, call_systemctl
 from raftctl.cli.install.unit_file import Overrides
 from raftctl.config import installed_unit
@@ -261,6 +261,8 @@ def _check(
 def _check_daemon(status: StatusReply | None, unit: str) -> None:
     if status and not unit:
         raise UsageError("raftctl is running, but not as a service from svcinstall; stop it first")
+    if status:
+        old_releases.check_status(status)
     if status and (too_new := format_level_problem("raftctl", status.format_level)):
         raise UsageError(too_new)
 

@@ -6,7 +6,6 @@ import contextlib
 import hashlib
 import json
 import os
-import re
 import subprocess
 import sys
 import time
@@ -19,7 +18,7 @@ from raftctl.cli.deploy import bootstrap
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.messages import CONFIG, HostSurvey, SiteFile, read_message
 from raftctl.cli.deploy.reverts import DeployedParts
-from raftctl.cli.install import rolling_restart
+from raftctl.cli.install import pyz, rolling_restart
 from raftctl.cli.install.svcinstall import PACKAGED_PROGRAM
 from raftctl.config import installed_unit
 from raftctl.config.locate import DEFAULT_CONFIG, DEPLOY_RECORD, SYSTEM_DATA
@@ -111,11 +110,8 @@ def find_program() -> HostProgram:
     if zipfile.is_zipfile(path) or (
         path.startswith("/") and not (os.path.exists(path) and os.stat(path).st_size)
     ):
-        version = None
-        with contextlib.suppress(OSError, KeyError, zipfile.BadZipFile), zipfile.ZipFile(path) as file:
-            version = re.search(rb'__version__ = "(.*)"', file.read("raftctl/version.py"))
         own = "" if os.path.realpath(path) == PACKAGED_PROGRAM else os.path.realpath(path)
-        return HostProgram((argv[0], "-I", "-S", path), own, version[1].decode() if version else "")
+        return HostProgram((argv[0], "-I", "-S", path), own, pyz.read_version(path))
     argv = argv if unit else [path]
     return HostProgram(tuple(argv), "", run_briefly([*argv, "version"]))
 

@@ -7,7 +7,9 @@ import os
 import sys
 
 from raftctl.cli import output
-from raftctl.cli.install import debian, pyz
+from raftctl.cli.install import debian, old_releases, pyz
+from raftctl.config import locate
+from raftctl.config.installed_unit import program_of, read_units
 from raftctl.util.errors import UsageError
 from raftctl.util.exit_status import DONE
 
@@ -30,6 +32,8 @@ def run(options: argparse.Namespace) -> int:
     path = options.output or name
     if os.path.isdir(path):
         raise UsageError(f"{path} is a directory; give a file name: -o {os.path.join(path, name)}")
+    if any(os.path.abspath(path) in program_of(unit) for unit in read_units(locate.SYSTEM_UNITS).values()):
+        old_releases.refuse({"this host": pyz.read_version(path)}, f"{path} was not replaced")
     output.write_file(path, packed, mode)
     output.report(f"{path}: {len(packed) // 1024} KiB{extra}")
     return DONE

@@ -7,6 +7,7 @@ running Python version, which other versions ignore.
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import io
 import marshal
@@ -102,6 +103,14 @@ def archive_for(magic: bytes) -> bytes:
                 file.seek(0)
                 return file.read()
     return archive(compiled=magic == importlib.util.MAGIC_NUMBER)
+
+
+def read_version(path: str) -> str:
+    """Return the version of the packed file `path`, or "" if it is missing, damaged or not one."""
+    found = None
+    with contextlib.suppress(OSError, KeyError, zipfile.BadZipFile), zipfile.ZipFile(path) as file:
+        found = re.search(rb'__version__ = "(.*)"', file.read("raftctl/version.py"))
+    return found[1].decode() if found else ""
 
 
 def contents() -> dict[str, bytes]:

@@ -56,12 +56,12 @@ class DuplicateExchange:
             self._peers.transport.announce(DUPLICATES, encode_record(duplicates))
         self.asked = self.asked if duplicates.wanted is None else duplicates.wanted
         self._received = {each: last for each, last in self._received.items() if self._is_server(each)}
-        able = [each.hello.instance for each in self._peers.reached.values() if each.hello.answers_copies]
+        connected = [each.hello.instance for each in self._peers.reached.values()]
         servers = []
-        for instance in filter(self._is_server, sorted({*able, *self._received})):
+        for instance in filter(self._is_server, sorted({*connected, *self._received})):
             last, until = self._received.get(instance, (Duplicates(), now))
             is_heard = any(last) and not now.reached(until)
-            servers.append(PeerDuplicates(self._core.name(instance), last, is_heard, instance in able))
+            servers.append(PeerDuplicates(self._core.name(instance), last, is_heard, instance in connected))
         self.servers = tuple(servers)
 
     def _is_server(self, instance: Instance) -> bool:

@@ -1,7 +1,7 @@
 """Returns the leadership to a host whose units are frozen, so that they can finish their stop (P6.4). Pure.
 
 They may run only under that host's own lease; see `raftctl.failover.units.freezing`. The host asks the leader
-with FROZEN frames. A leader that ignores them, as 1.6.19 does, only makes it kill the units.
+with FROZEN frames. If the leader ignores them, the host kills the units.
 """
 
 from __future__ import annotations

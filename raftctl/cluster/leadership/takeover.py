@@ -559,7 +559,7 @@ class Takeover:
         # The delay assumes that h1 stops when its lease ends. A pause lifts that rule (P6.10), a failed stop
         # has broken it (P6.11), and a required fence on either host means that the operator does not trust it
         # (P6.9). In each case h2 would otherwise start while h1 may still be running.
-        # The disks of h2 count too, because h1 may run a release that does not record its own (P6.17).
+        # The disks of h2 count too, because the record of h1 may not name its own (P6.17).
         is_wanted_here = self._needs_proof if record.allows_processes else self._is_fence_required
         is_demanded = record.needs_proof or is_wanted_here
         return is_demanded or not record.is_managed or self._stop_failures(record) > 0

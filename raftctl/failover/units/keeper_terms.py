@@ -25,8 +25,7 @@ from typing import NamedTuple
 from raftctl.failover.units.status import Statuses, group_of
 from raftctl.util.quantities import MILLISECOND, SECOND
 
-# The supervisor leaves the end of the lease to the node, unless that lags by this much. After a rollback, a
-# restarted node may be from a release that does not write it.
+# The supervisor leaves the end of the lease to the node, unless that lags by this much.
 _LAG_NS = 100 * MILLISECOND
 # If the supervisor dies, its node releases the lease at once. `after-stop` gets up to this long to take over,
 # because the keeper would stop the units before the `follower` hook has run.

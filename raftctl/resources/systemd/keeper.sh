@@ -30,7 +30,7 @@ load() {
 
 is_due() { [ -n "$first" ] && [ "$now" -ge "$stop_at" ]; }
 
-# Any other flag belongs to a pause, an emergency start, or a release that does not renew the terms.
+# Any other flag belongs to a pause or an emergency start.
 is_leased() { [ ! -e ../allow-start ] || [ "$(stat -c %s ../allow-start)" = "$KEEPER_LEASED_SIZE" ]; }
 
 groups() { sed -e 1d -e '/^$/,$d' -e "/^$KEEPER_DATABASE\$/d" terms; }

@@ -40,9 +40,9 @@ def test_without_a_topic_only_commands_are_listed(capfd):
         ("vrrp_script", "track_script"),
         ("monitoring", "raftctl status --check"),
         ("metrics", "raftctl_problems"),
-        ("upgrading", "Setups from earlier releases"),
-        ("release notes", "Setups from earlier releases"),
-        ("stability", "Setups from earlier releases"),
+        ("upgrading", "Earlier releases"),
+        ("release notes", "Earlier releases"),
+        ("stability", "Earlier releases"),
     ],
 )
 def test_common_search_terms_find_their_passage(capfd, word, passage):

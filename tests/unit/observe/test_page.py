@@ -223,7 +223,7 @@ def test_leader_that_succeeds_itself_was_reelected():
 def test_page_shows_running_resources_or_why_promotion_is_blocked():
     assert "resources: /opt/reports/serve running on h1 since 2026-06-20 22" in read("one-host").body
     assert "not promoted: waiting for h2 to stop its resources" in read("takeover").body
-    assert "resources" not in read("no-leader").body and "resources" not in read("problem").body
+    assert "resources:" not in read("no-leader").body and "resources:" not in read("problem").body
 
 
 def test_follower_shows_the_resources_and_tenure_reported_by_the_leader():

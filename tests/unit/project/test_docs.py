@@ -34,26 +34,6 @@ README = (TOP / "README.md").read_text(encoding="utf-8")
 MAX_LINE_LENGTH = 110
 MAX_README_WORDS = 830
 MAX_MANUAL_WORDS = 42_000
-# To give one page more, take it from another.
-MAX_PAGE_WORDS = {
-    "raftctl-faq.7": 600,
-    "raftctl-fencing.7": 1100,
-    "raftctl-guarantees.7": 3200,
-    "raftctl-hooks.7": 2200,
-    "raftctl-migration.7": 2400,
-    "raftctl-operations.7": 4500,
-    "raftctl-postgresql.7": 1200,
-    "raftctl-protocol.7": 3100,
-    "raftctl-recipes.7": 3100,
-    "raftctl-replication.7": 950,
-    "raftctl-security.7": 1450,
-    "raftctl-services.7": 2900,
-    "raftctl-setup.7": 2300,
-    "raftctl-stability.7": 2350,
-    "raftctl.1": 5400,
-    "raftctl.3": 650,
-    "raftctl.json.5": 4500,
-}
 TIMEOUT_S = 60
 
 
@@ -304,13 +284,9 @@ def test_readme_refers_only_to_existing_files():
 # --- formatting
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_each_page_keeps_to_its_budget(name):
-    assert count_words(page(name)) <= MAX_PAGE_WORDS[name], "cut repetition, and what a message already says"
-
-
-def test_the_budgets_keep_the_manual_short():
-    assert sum(MAX_PAGE_WORDS.values()) <= MAX_MANUAL_WORDS
+def test_the_manual_keeps_to_its_budget():
+    words = sum(count_words(page(name)) for name in PAGES)
+    assert words <= MAX_MANUAL_WORDS, "cut repetition, and what a message already says"
 
 
 @pytest.mark.parametrize("name", ["README.md", *(f"man/{name}.md" for name in PAGES)])

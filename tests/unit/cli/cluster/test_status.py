@@ -25,6 +25,7 @@ def long_probe_timeout(monkeypatch):
     monkeypatch.setattr(discovery, "_PROBE_S", 20.0)
 
 
+NEVER_RAN = "standby: h1 is not known to have run the resources"
 TWO_VOTERS = "two voters: neither can lead without the other; add a third host: raftctl help witness"
 
 
@@ -75,12 +76,13 @@ def test_status_prints_a_headline_and_one_row_per_member(cli):
         "*  h2    tcp://h2:8089  voter    1.0      0       40 ms ago",
         "   h3    tcp://h3:8089  learner  -        -       unreachable, last heard 2.2 s ago",
         "",
+        NEVER_RAN,
         TWO_VOTERS,
         "problem: h3: timed out",
         "    try: check that h3 is up",
     ]
     assert describe(HEALTHY)[0] == "h2 leads, 2 of 2 voters, no problems"
-    assert describe(HEALTHY)[5:] == ["", TWO_VOTERS]
+    assert describe(HEALTHY)[5:] == ["", NEVER_RAN, TWO_VOTERS]
 
 
 def test_headline_reports_a_missing_leader():
@@ -99,6 +101,7 @@ def test_raft_internals_require_verbose(cli):
         "*  h2    tcp://h2:8089  voter  1.0      0       40 ms ago  40",
     ]
     assert out[6:] == [
+        NEVER_RAN,
         TWO_VOTERS,
         "this node: FOLLOWER, term 7, since 2026-01-02 03:04:05 UTC",
         "log: committed 40, applied 39",
@@ -131,7 +134,7 @@ def test_flags_show_why_a_member_cannot_lead_or_store():
         "drained, leader hook failed",
         "disk full, disk hung",
     ]
-    assert lines[-2] == "drained: h1; to let one lead again, run: raftctl undrain NAME"
+    assert "drained: h1; to let one lead again, run: raftctl undrain NAME" in lines
 
 
 def test_verbose_shows_dropped_messages():

@@ -72,7 +72,7 @@ def test_an_addition_is_tried_before_any_host_restarts():
 
 
 def test_an_older_package_cannot_reload_without_restarting():
-    change = RESTART._replace(has_trial=True, is_foreign=True, version="1.6.19")
+    change = RESTART._replace(has_trial=True, is_foreign=True, version="2.0.0")
     assert between(deploy(change)) == ["RESTART h1", "RESTART h3", "RESTART h2 moves"]
 
 
@@ -181,7 +181,7 @@ def test_a_rotation_resumes_with_the_step_that_some_host_has_taken(reached):
     assert plan.find_locked_out(facts, stages[reached], []) == []
 
 
-@pytest.mark.parametrize(("version", "count"), [("", 0), ("1.6.19", 0), (__version__, 0), ("10.0.0", 1)])
+@pytest.mark.parametrize(("version", "count"), [("", 0), ("2.0.0", 0), (__version__, 0), ("10.0.0", 1)])
 def test_only_overwrite_replaces_a_newer_program(version, count):
     assert len(list(plan.find_overwritten({"h1": HostChange(version=version, installs=True)}))) == count
 

@@ -150,5 +150,15 @@ def test_an_upgrade_obeys_the_policy_for_restarts(tmp_path, policy, restarts):
         (tmp_path / "policy-rc.d").chmod(0o755)
     script = "getent() { :; }; raftctl() { echo $1; }\n" + debian._SCRIPTS["postinst"]
     script = script.replace("/run/systemd/system", ".").replace("/usr/sbin/policy", "./policy")
-    done = run("sh", "-c", script, "postinst", "configure", "1.6.19", cwd=tmp_path)
+    done = run("sh", "-c", script, "postinst", "configure", "2.0.0", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (0, b"svcrestart\n" * restarts)
+
+
+@pytest.mark.skipif(not shutil.which("dpkg"), reason="needs dpkg")
+@pytest.mark.parametrize(
+    ("arguments", "status"), [(["install"], 0), (["upgrade", "2.0.0"], 0), (["upgrade", "1.6.19"], 1)]
+)
+def test_the_package_does_not_replace_a_release_that_is_too_old(tmp_path, arguments, status):
+    command = ["sh", "-c", debian._SCRIPTS["preinst"], "preinst", *arguments]
+    done = subprocess.run(command, capture_output=True, timeout=60, check=False)
+    assert (done.returncode, b"first upgrade all hosts to 2.0.0" in done.stderr) == (status, bool(status))

@@ -141,8 +141,8 @@ def test_p6_only_an_emergency_start_after_the_freeze_thaws(age_s, calls):
 
 def test_p6_if_a_successor_needs_proof_units_run_until_an_old_release_would_take_over():
     host = late(DB, needs_proof=True)
-    assert host.controller.leased_units.kill_after_ns == 48 * 60 * S
-    assert host.wait(48 * 60 - 2) == []
+    assert host.controller.leased_units.kill_after_ns == 60 * 60 * S
+    assert host.wait(60 * 60 - 2) == []
     assert host.wait(0.1) == ["freeze db"]
 
 

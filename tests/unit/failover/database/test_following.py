@@ -1,0 +1,40 @@
+"""Whether a standby saves its data before it follows the primary, and may then discard it (P10)."""
+
+import pytest
+
+from raftctl.failover.database.following import FollowStep, LocalData, choose_step
+from raftctl.failover.database.rules import EMPTY, DatabaseRole, DataPosition, DataSample, PrimaryRecord
+
+PRIMARY = PrimaryRecord("h1", "p2", samples=(DataSample("new", 20),), forks=(DataSample("old", 10),))
+DOWN = DataPosition()
+
+
+def replica(history, offset=0):
+    return DataPosition(DatabaseRole.REPLICA, history, offset)
+
+
+@pytest.mark.parametrize(
+    ("position", "data", "step"),
+    [
+        (replica("old", 10), LocalData("p1"), FollowStep.FOLLOW),
+        (replica("old", 11), LocalData("p1"), FollowStep.SAVE),
+        (replica("old", 10), LocalData("p1", is_diverged=True), FollowStep.SAVE),
+        (replica("old", 11), LocalData(saved_for="p2"), FollowStep.REPLACE),
+        (replica("old", 11), LocalData(saved_for="p1"), FollowStep.SAVE),
+        (replica("old", 11), LocalData(saved_at=replica("old", 11)), FollowStep.REPLACE),
+        (replica(EMPTY), LocalData(), FollowStep.REPLACE),
+        (DOWN, LocalData("p1"), FollowStep.NOTHING),
+        (DOWN, LocalData(saved_for="p1", is_copying=True), FollowStep.REPLACE),
+    ],
+)
+def test_p10_data_is_discarded_only_if_it_is_saved_or_empty(position, data, step):
+    assert choose_step(PRIMARY, position, data, is_attached=False, may_repeat=True) is step
+
+
+@pytest.mark.parametrize(
+    ("offset", "may_repeat", "step"),
+    [(20, True, FollowStep.NOTHING), (19, False, FollowStep.NOTHING), (19, True, FollowStep.FOLLOW)],
+)
+def test_an_attached_replica_follows_again_only_if_it_stays_behind(offset, may_repeat, step):
+    position = replica("new", offset)
+    assert choose_step(PRIMARY, position, LocalData("p2"), is_attached=True, may_repeat=may_repeat) is step
