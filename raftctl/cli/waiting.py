@@ -9,7 +9,8 @@ from raftctl.cli import output
 from raftctl.util.errors import RaftctlError, TimedOut
 from raftctl.util.exit_status import NO_LEADER, UNKNOWN, UNREACHABLE
 
-POLL_INTERVAL_S = 0.1
+# The pauses between two polls double up to this.
+POLL_INTERVAL_S = 0.2
 # A wait is explained once it has lasted this long, and a changed reason at most once per interval.
 QUIET_S = 1.0
 _REPORT_INTERVAL_S = 5.0
@@ -21,8 +22,10 @@ ResultT = TypeVar("ResultT")
 
 def poll(read: Callable[[], ResultT], is_done: Callable[[ResultT], object], end_s: float) -> ResultT:
     """Call `read` until its result `is_done` or `end_s` has passed, and return the last result."""
+    pause_s = POLL_INTERVAL_S / 4
     while not is_done(found := read()) and time.monotonic() < end_s:
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, POLL_INTERVAL_S)
     return found
 
 
