@@ -26,10 +26,17 @@ from harness.hosts import (
     wait_for,
 )
 
-# The releases from which a rolling upgrade is supported.
-RELEASES = {"1.6.19": "662d628803970fbae8ac146d47410327a55ccc4d"}
-OLD = "release.pyz"
+# The release from which a rolling upgrade is supported.
+PREVIOUS = "2.0.0"
+_COMMITS = {
+    PREVIOUS: "fa7c3efe129335fe6c85132be8b306388e28c9db",
+    "1.6.19": "662d628803970fbae8ac146d47410327a55ccc4d",
+    "1.6.4": "751eb309badd70cfc91d1fba0bdbf3d39277847f",
+}
+OLD = f"{PREVIOUS}.pyz"
 NEW = "checkout.pyz"
+# The last release to accept the setups that are now refused. Sites that began with it may still have them.
+LENIENT = "1.6.19.pyz"
 FAILOVER_LIMIT_S = 60
 PACKAGE_LIMIT_S = 240
 WRITE_PAUSE_S = 0.1
@@ -43,34 +50,40 @@ ExecStopPost=/bin/sh -c 'date +%%s.%%N >> {RUNS}'
 """
 
 
-def pack_versions(directory, version, commit=None):
-    """Create OLD and NEW in `directory`. Raises CannotRun if the release is not in git.
+def pack_versions(directory, *others):
+    """Create OLD, NEW and `others`, such as LENIENT, in `directory`, unless they exist.
 
-    `commit` is required for a version that is not in RELEASES.
+    The source of a release stays in a subdirectory named after its version.
     """
+    for name in OLD, NEW, *others:
+        if not os.path.exists(os.path.join(directory, name)):
+            source = TOP if name == NEW else _check_out(directory, name.removesuffix(".pyz"))
+            pack = [sys.executable, os.path.join(source, "raftctl.py"), "pack", "--compile", "-o", name]
+            subprocess.run(pack, cwd=directory, check=True)
+
+
+def _check_out(directory, version):
     if shutil.which("git") is None:
         raise CannotRun(f"install git, which is needed to check out release {version}")
     archive = subprocess.run(
-        ["git", "-C", TOP, "archive", commit or RELEASES[version]], capture_output=True, check=False
+        ["git", "-C", TOP, "archive", _COMMITS[version]], capture_output=True, check=False
     )
     if archive.returncode:
         raise CannotRun(f"release {version} needs a full git clone: {archive.stderr.decode().strip()}")
-    release = os.path.join(directory, version)
-    os.mkdir(release)
-    subprocess.run(["tar", "-x", "-C", release], input=archive.stdout, check=True)
-    for source, name in ((release, OLD), (TOP, NEW)):
-        pack = [sys.executable, os.path.join(source, "raftctl.py"), "pack", "--compile", "-o", name]
-        subprocess.run(pack, cwd=directory, check=True)
+    source = os.path.join(directory, version)
+    os.mkdir(source)
+    subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+    return source
 
 
 def install_file(lab, host, release):
-    """Make OLD or NEW the command `raftctl`. A running service still needs `svcrestart`."""
+    """Make a file of `pack_versions` the command `raftctl`. A running service still needs `svcrestart`."""
     lab("push", os.path.join(lab.directory, release), f"{host}:/opt/")
     lab.run(host, f"python3 /opt/{release} pack --compile -o /usr/local/bin/raftctl", quiet=True)
 
 
 def install_package(lab, host, release=NEW):
-    """Install OLD or NEW as the Debian package, which restarts a running service."""
+    """Install a file of `pack_versions` as the Debian package, which restarts a running service."""
     lab("push", os.path.join(lab.directory, release), f"{host}:/opt/")
     line = f"python3 /opt/{release} pack --deb -o /root/r.deb && dpkg -i /root/r.deb"
     lab.run(host, line, limit_s=PACKAGE_LIMIT_S)
@@ -198,9 +211,9 @@ class MixedCluster:
             expect(former[1] < later[0], f"the service ran twice: {former}, {later}")
 
 
-def upgrade_and_roll_back(lab, release):
+def upgrade_and_roll_back(lab):
     """Run the test on fresh hosts. Raises Failed or CannotRun."""
-    pack_versions(lab.directory, release)
+    pack_versions(lab.directory)
     cluster = MixedCluster(lab)
     in_parallel(cluster.install, HOSTS)
     try:

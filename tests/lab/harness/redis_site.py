@@ -113,7 +113,7 @@ class RedisSite:
         in_parallel(lambda host: self.lab.write(host, {"config.json": (json.dumps(config), 0o644)}), hosts)
 
     def install(self, old=(), options="", **keys):
-        """Install raftctl as in `configure`, with 1.6.19 on the hosts in `old`, and settle."""
+        """Install raftctl as in `configure`, with the previous release on the hosts in `old`, and settle."""
         for host in old:
             self.use_release(host, mixed_versions.OLD)
         self.configure(**keys)
@@ -122,10 +122,8 @@ class RedisSite:
 
     def use_release(self, host, name):
         """Replace the program with `mixed_versions.OLD` or `NEW`. An installed host needs `svcrestart`."""
-        path = os.path.join(self.lab.directory, name)
-        if not os.path.exists(path):
-            mixed_versions.pack_versions(self.lab.directory, "1.6.19")
-        self.lab("push", path, f"{host}:/opt/")
+        mixed_versions.pack_versions(self.lab.directory)
+        self.lab("push", os.path.join(self.lab.directory, name), f"{host}:/opt/")
         self.run(host, f"python3 /opt/{name} pack --compile -o /usr/local/bin/raftctl && sync")
 
     def status(self, host=WITNESS):

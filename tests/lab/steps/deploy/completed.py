@@ -6,7 +6,7 @@ import shlex
 import subprocess
 import sys
 
-from harness import forms
+from harness import forms, mixed_versions
 from harness.hosts import ETC, HOSTS, RAFTCTL, SECRET, expect, in_parallel
 from support.keys import KEY_B
 
@@ -218,8 +218,8 @@ def undo(site):
 
 
 def upgrade(site):
-    """A cluster of 1.6.19 is adopted and upgraded with one switchover, and gets a new kind of key."""
-    site.install_by_hand(program=site.previous_release())
+    """A cluster of the previous release is adopted and upgraded with one switchover, and gets a fence."""
+    site.install_by_hand(program=site.earlier_release())
     site.settle()
     site.run("h1", "raftctl put kept yes")
     site.configure(fence={"run": "/bin/false", "test": "/bin/true"}, monitor=CHECK)
@@ -232,10 +232,16 @@ def upgrade(site):
 
 
 def old_hazard(site):
-    """A cluster of 1.6.19 is upgraded although a new one could not have its file, and gets "same"."""
+    """A cluster of 1.6.19 must go through 2.0.0. It keeps a setting that a new one could not have."""
     site.configure(logFile=" raftctl.log")
-    site.install_by_hand(program=site.previous_release())
+    site.install_by_hand(program=site.earlier_release(mixed_versions.LENIENT))
     site.settle()
+    site.refuse(
+        status=2, says=[f"first upgrade all hosts to {mixed_versions.PREVIOUS}", "nothing was changed"]
+    )
+    for host in HOSTS:
+        mixed_versions.install_file(site.lab, host, mixed_versions.OLD)
+        site.run(host, "raftctl svcrestart")
     site.configure(same=["/etc/raftctl", "!*.log"])
     site.deploy("--overwrite")
     site.deploy(says=["nothing to deploy"])
@@ -256,8 +262,8 @@ def drained(site):
 
 
 def paused(site):
-    """In a pause, an upgrade from 1.6.19 and a key that needs a restart interrupt nothing."""
-    site.install_by_hand(program=site.previous_release())
+    """In a pause, an upgrade and a key that needs a restart interrupt nothing."""
+    site.install_by_hand(program=site.earlier_release())
     site.settle()
     with site.client():
         site.run("h1", "raftctl pause")

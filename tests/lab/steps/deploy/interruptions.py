@@ -11,6 +11,7 @@ from pathlib import Path
 
 from harness.hosts import ETC, HOSTS, expect, wait_for
 
+from raftctl.version import __version__
 from steps.deploy.completed import CHECK, RESTART_KEY, WRONG_MONITOR, expect_rotated
 from steps.deploy.site import LIMIT_S, NGINX, PROGRAM, SERVERS, VIP, WITNESS
 
@@ -129,8 +130,8 @@ def interrupted_restart(site):
 
 
 def interrupted_upgrade(site):
-    """An upgrade from 1.6.19 is interrupted. With all repetitions, it costs one switchover."""
-    old = site.previous_release()
+    """An upgrade is interrupted. With all repetitions, it costs one switchover."""
+    old = site.earlier_release()
     site.install_by_hand(program=old)
     for index, way in enumerate(_WAYS):
         if index:
@@ -139,7 +140,7 @@ def interrupted_upgrade(site):
         with site.client(interruptions=1):
             _finish_despite(site, way)
         versions = {row["version"] for row in site.status(WITNESS)["members"]}
-        expect("1.6.19" not in versions, f"the hosts run {versions}")
+        expect(versions == {__version__}, f"the hosts run {versions}")
 
 
 def interrupted_rotation(site):

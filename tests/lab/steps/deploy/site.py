@@ -205,11 +205,10 @@ class Site:
 
         in_parallel(install, hosts)
 
-    def previous_release(self):
-        """Return the name of the file of 1.6.19 in the lab's directory."""
-        if not os.path.exists(os.path.join(self.lab.directory, mixed_versions.OLD)):
-            mixed_versions.pack_versions(self.lab.directory, "1.6.19")
-        return mixed_versions.OLD
+    def earlier_release(self, name=mixed_versions.OLD):
+        """Create the file `name` of `mixed_versions` in the lab's directory, and return that name."""
+        mixed_versions.pack_versions(self.lab.directory, name)
+        return name
 
     def status(self, host):
         return json.loads(self.run(host, "raftctl status --json", None, quiet=True) or "{}")

@@ -121,7 +121,7 @@ def drill_over_ssh(site):
 
 
 def drill_with_fence(site):
-    """A drill finds a changed password with the STONITH recipe's test, and tests a standby of 1.6.19."""
+    """A drill finds a changed password with the STONITH recipe's test, beside the previous release."""
     _add_packages(site, SERVERS, "fence_redfish", ["fence-agents"])
     redfish.start(site.lab, WITNESS, _PASSWORD)
 

@@ -47,7 +47,7 @@ def last_host(site):
 
 
 def last_host_repaired(site):
-    """nginx crashes beside a drained standby of 1.6.19. Each remedy of the manual leaves Redis running."""
+    """nginx crashes beside a drained standby of the previous release. Each remedy leaves Redis running."""
     site.write_units({"other.service": "[Service]\nExecStart=sleep infinity\n"})
     site.install(old=("h2", WITNESS), services=[REDIS, NGINX])
     last = "h1"
@@ -56,7 +56,7 @@ def last_host_repaired(site):
     crash = f"{_BREAK} && systemctl kill --signal=KILL {NGINX}"
     site.run(last, crash)
     _await_failures(site, last, 2)
-    expect(site.status()["resourcesDown"] == [NGINX], "the status of 1.6.19 does not name nginx alone")
+    expect(site.status()["resourcesDown"] == [NGINX], "the witness does not name nginx alone")
     _expect_kept(site, last, run_id)
     site.run(last, f"{_REPAIR} && systemctl reload raftctl")
     wait_for("nginx runs", lambda: site.status(last)["resources"]["state"] == "running", LIMIT_S)

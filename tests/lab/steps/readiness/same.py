@@ -126,21 +126,6 @@ def same_hardened(site):
     _expect_findings(site, ("file_differs", HBA))
 
 
-def same_mixed(site):
-    """A server that runs 1.6.19 is not compared, and shows what the others find."""
-    keys = {"clusterNodes": HOSTS, "witness": None, "services": None}
-    site.install(old=["h2"], **keys)
-    _apply(site, ["h1"], **keys, same=["/etc/hostname", "/missing"], alert=_ALERT)
-    _apply(site, ["h3"], **keys, same=["/etc/hostname", "/missing"], alert=_ALERT)
-    wait_for("the files differ", lambda: "files_differ" in site.problems(), LIMIT_S)
-    expect("safeguards_differ" not in site.problems(), "1.6.19 counts as having no alert")
-    expect(
-        ("file_differs", "/etc/hostname: differs on h1 vs. h3") in _doctor(site), "doctor has not named it"
-    )
-    members = site.status("h2")["members"]
-    expect(all(row["report"] for row in members), "1.6.19 cannot read the reports")
-
-
 def _follow_recipe(site, recipe, name):
     password = f"(umask 077; echo password-of-the-lab > /etc/raftctl/{name}.password)"
     output, _ = site.on(SERVERS, f"{password} && raftctl recipe {recipe} /root/{name} && /root/{name}/setup")
@@ -199,4 +184,4 @@ def same_cost(site):
     expect(sum(extra_s) / 2 <= 0.1, f"the key costs {sum(extra_s) / 2:.3f} s per minute")
 
 
-STEPS = (same_files, same_limits, same_hardened, same_mixed, same_redis, same_postgres, same_cost)
+STEPS = (same_files, same_limits, same_hardened, same_redis, same_postgres, same_cost)

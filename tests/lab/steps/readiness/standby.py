@@ -120,7 +120,7 @@ def failed_start(site):
         site.use_release(host, mixed_versions.OLD)
         site.run(host, "raftctl svcrestart")
         text = site.run(WITNESS, "raftctl status --json", None)
-        expect(("last start failed" in text) == (host == WITNESS) and "no_such_directive" not in text, text)
+        expect("last start failed" in text and "no_such_directive" not in text, text)
     for host in (WITNESS, standby):
         site.use_release(host, mixed_versions.NEW)
         site.run(host, "raftctl svcrestart")

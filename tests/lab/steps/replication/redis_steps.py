@@ -1,15 +1,11 @@
 """The steps of `replication` that are only for Redis."""
 
-import json
-import os
 import shlex
 
-from harness import mixed_versions
 from harness.hosts import HOSTS, expect
-from support.man_pages import steps
 
-from steps.replication.common_steps import no_interruption, recover, roles
-from steps.replication.site import PASSWORD, Clients, installs
+from steps.replication.common_steps import recover, roles
+from steps.replication.site import PASSWORD, installs
 
 H1, H2, WITNESS = HOSTS
 CLI = f"REDISCLI_AUTH={PASSWORD} redis-cli -e"
@@ -161,47 +157,4 @@ def resynchronized(site):
     site.wait("the position", lambda: "unknown" not in agent(site, H2, "position"))
 
 
-def install_hooks(site):
-    """Follow the Redis recipe of 1.6.19, which the hosts must have, and return the text of config.json."""
-    config = site.follow_old_recipe("redis", before=f"echo {PASSWORD} > /etc/raftctl/redis.password")
-    site.run(H1, "raftctl put redis.primary - < /var/lib/redis/raftctl.id")
-    return config
-
-
-@installs
-def from_hooks(site):
-    """A site of 1.6.19 with that release's recipe keeps running after the upgrade, and then moves over."""
-    site.prepare()
-    mixed_versions.pack_versions(site.lab.directory, "1.6.19")
-
-    def use(name):
-        for host in HOSTS:
-            site.lab("push", os.path.join(site.lab.directory, name), f"{host}:/opt/new")
-            site.run(host, "install -m 755 /opt/new /usr/local/bin/raftctl")
-
-    use(mixed_versions.OLD)
-    config = install_hooks(site)
-    site.clients = Clients(site)
-    site.settle()
-    use(mixed_versions.NEW)
-    for host in WITNESS, H2, H1:
-        site.run(host, "raftctl svcrestart && raftctl apply")
-        site.settle()
-    site.run(H1, f"raftctl transfer {H1}")
-    recover(site)
-    with no_interruption(site):
-        site.run(H2, "raftctl recipe redis /root/refused && ! /root/refused/setup")
-    config = {
-        key: value for key, value in json.loads(config).items() if key not in ("events", "check", "monitor")
-    }
-    site.configure(**config)
-    hosts = {"the standby": [H2], "the leader": [H1], "both servers": [H1, H2], "each host": HOSTS}
-    for command, role in steps("raftctl-stability.7", "raftctl recipe redis"):
-        for host in hosts[role]:
-            site.run(host, command.replace("raftctl promote h1", "raftctl promote h1 --yes"))
-    recover(site, may_copy=True)
-    site.run(H1, f"raftctl transfer {site.replicas[0]}")
-    recover(site)
-
-
-STEPS = (busy, torn_log, password, refusals, secrets, chain, resynchronized, from_hooks)
+STEPS = (busy, torn_log, password, refusals, secrets, chain, resynchronized)

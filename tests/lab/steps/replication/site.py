@@ -266,19 +266,6 @@ class Site:
         recipe = self.database.recipe
         self.on(self.servers, f"raftctl recipe {recipe} /root/{recipe} && {self.database.set_up}")
 
-    def follow_old_recipe(self, name, before="true", edits=""):
-        """Install a site with a recipe of 1.6.19, which the hosts must have. Return the text of config.json.
-
-        `before` is a shell command for the servers, and `edits` is a sed script for the recipe.
-        """
-        script = shlex.quote(f"s/10.0.0./10.77.0./; /^apt-get/d; {edits}")
-        recipe = f"raftctl help --example {name} | sed {script} > /root/recipe.sh"
-        self.on(self.servers, f"{before} && {recipe} && sh /root/recipe.sh")
-        config = self.run(HOSTS[0], "cat /etc/raftctl/config.json")
-        self.lab.write(HOSTS[-1], {"config.json": (config, 0o644)})
-        self.run(HOSTS[-1], "raftctl svcinstall --now && raftctl wait quorum")
-        return config
-
     def configure(self, **keys):
         """Change keys in config.json on all hosts. None removes a key."""
         witness = next((host for host in HOSTS if host not in self.servers), None)

@@ -215,22 +215,8 @@ def required_fence(site):
         expect_recovery(site, former)
 
 
-def outage_beside_old(site):
-    """A leader that runs 1.6.19 does not pass the leadership back, and takes over after the kill."""
-    site.install(old=[SERVERS[1], WITNESS], **{"takeover delay": "6 s"})
-    former, standby = SERVERS
-    site.run(former, f"raftctl transfer {former}")
-    site.write(former)
-    with never_two_copies():
-        elect_standby(site, former, standby)
-        wait_for("the standby takes over", lambda: running() == [standby], LIMIT_S)
-        await_killed(site, former)
-    for log in site.on([standby, WITNESS], "journalctl -u raftctl -o cat"):
-        expect("malformed" not in log, "the old release has received what it cannot read")
-
-
 STEPS = (
     *(outage, switch_reboot, reboot_without_witness, handback, takeover, port_cut, second_partition),
     *(supervisor_lost, ignored_sigterm, frozen_timeout, hardened_partition),
-    *(emergency_start, required_fence, outage_beside_old),
+    *(emergency_start, required_fence),
 )

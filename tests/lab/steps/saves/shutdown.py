@@ -2,7 +2,6 @@
 
 import time
 
-from harness import mixed_versions
 from harness.hosts import HOSTS, expect, in_parallel, wait_for
 from harness.redis_site import LIMIT_S, REDIS, SAVE_S, SERVERS, WITNESS, is_running, never_two_copies
 
@@ -118,26 +117,4 @@ def standby_reboot(site):
     _boot(site, standby, WITNESS)
 
 
-def poweroff_mixed(site):
-    """Hosts shut down beside 1.6.19, which neither waits nor makes another host wait."""
-    site.install(old=[WITNESS])
-    leader, standby = site.leader, site.standby
-    site.write(leader)
-    _expect_quick_reboot(site, standby)
-    _power_off(site, {WITNESS: 0})
-    _power_off(site, {leader: 2, standby: 0})
-    _boot(site, *HOSTS)
-    site.expect_saved(leader)
-    old, new = site.standby, site.leader
-    site.use_release(old, mixed_versions.OLD)
-    site.run(old, "raftctl svcinstall && systemctl restart raftctl && sync")
-    site.settle()
-    _expect_quick_reboot(site, old)
-    site.run(new, f"raftctl transfer {old}")
-    site.settle()
-    _expect_quick_reboot(site, new)
-    log = site.run(old, "journalctl -u raftctl -o cat", quiet=True)
-    expect("malformed" not in log and "frame kind" not in log, f"1.6.19 has rejected a frame:\n{log}")
-
-
-STEPS = poweroff, poweroff_confined, standby_reboot, poweroff_mixed
+STEPS = poweroff, poweroff_confined, standby_reboot

@@ -57,7 +57,7 @@ def queued_stop(site):
 
 
 def daemon_reload(site):
-    """A daemon-reload does not cut raftctl's own stop short, under the hardened unit that 1.6.19 wrote."""
+    """A daemon-reload does not cut raftctl's own stop short, under the previous release's hardened unit."""
     site.install(old=HOSTS, options="--hardened")
     for host in HOSTS:
         site.use_release(host, mixed_versions.NEW)
@@ -95,7 +95,6 @@ def _expect_report(site, host, why):
     """Wait until all hosts report the kill on `host`, and return the command that the hint names."""
 
     def find(viewer):
-        # 1.6.19 shows the text under the code "other".
         problems = site.status(viewer).get("problems", ())
         return [each for each in problems if f"killed {REDIS}" in each["problem"] and why in each["problem"]]
 
@@ -125,8 +124,6 @@ def reported_kill(site):
         site.run(successor, command)
         expect("unit_killed" not in site.problems(successor), "the hint has not cleared the problem")
         site.settle()
-    site.run(site.leader, f"raftctl clear {WITNESS}", status=None)
-    site.settle()
 
 
 def unreported_kill(site):
