@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from random import Random
 
 from support.keys import KEY_A, KEY_B, write_secret
-from support.live.cluster import SLOW_ELECTIONS, Cluster, free_ports, wait_for
+from support.live.cluster import Cluster, free_ports, wait_for
 
 from fuzz.mutators import mutate, mutate_bytes, mutate_one, mutations_of
 from fuzz.samples import ADDRESS, CLUSTER_ID, ENTRIES, INSTANCE, MARK, MEMBERS, PAUSE, PUT, STORE, as_json
@@ -62,7 +62,7 @@ class Daemon:
         if has_secret:
             settings["secretFile"] = os.path.join(directory, "secret")
             write_secret(settings["secretFile"])
-        self._cluster = Cluster(directory, 1, **SLOW_ELECTIONS, **settings)
+        self._cluster = Cluster(directory, 1, **settings)
         (self._host,) = self._cluster.hosts
         unix = os.path.join(self._host.directory, "data", "command.sock")
         self._addresses = {

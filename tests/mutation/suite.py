@@ -24,10 +24,12 @@ from mutation.mutants import MUTANTS
 EXIT_INTERNAL_ERROR = 70
 EXIT_DISK_ERROR = 74
 TIMEOUT_S = 600
+# Longer than any wait of a test for an event, so that a missing event fails the test by its own assertion.
+TEST_LIMIT_S = 150
 SEEDS = 150
 
-# Every test fails with one of these, so the failure would prove nothing.
-_BROKEN_CODE = ("NameError:", "SyntaxError:", "IndentationError:")
+# Any test can fail with one of these, so the failure would prove nothing.
+_NO_PROOF = ("NameError:", "SyntaxError:", "IndentationError:", "Failed: time limit of ")
 
 
 class NoVerdict(Exception):
@@ -37,7 +39,8 @@ class NoVerdict(Exception):
 class Workspace:
     """A copy of the checkout for one worker. It is reused, so only the mutated file is compiled again."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, test_limit_s: int = TEST_LIMIT_S) -> None:
+        self._test_limit_s = test_limit_s
         self._top = directory / "checkout"
         self._bytecode = directory / "bytecode"
         self._writes = 0
@@ -66,7 +69,7 @@ class Workspace:
             PYTHONPYCACHEPREFIX=str(self._bytecode),
             PYTHONPATH=str(self._top),
             PYTHONDONTWRITEBYTECODE="",
-            PYTEST_ADDOPTS="",
+            PYTEST_ADDOPTS=f"--time-limit={self._test_limit_s}",
         )
         try:
             result = subprocess.run(
@@ -85,7 +88,7 @@ class Workspace:
             raise NoVerdict(f"{killer} did not finish within {TIMEOUT_S} s") from None
         # A daemon that runs inside the test process exits with its own status if an invariant breaks.
         if result.returncode not in (0, 1, EXIT_INTERNAL_ERROR, EXIT_DISK_ERROR) or any(
-            error in result.stdout for error in _BROKEN_CODE
+            error in result.stdout for error in _NO_PROOF
         ):
             raise NoVerdict(f"{killer} exited with status {result.returncode}: {result.stdout[-600:]}")
         return result.returncode != 0
@@ -112,8 +115,6 @@ def _arguments(killer: str) -> list[str]:
             "-q",
             "-x",
             "--tb=line",
-            "--time-limit",
-            "60",
             os.path.join("tests", kind, package, f"test_{module}.py"),
         ]
     return [

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from support.live.cluster import raftctl
+from support.live.cluster import NEVER_S, raftctl
 
-# No test waits for this election timeout, so a failover within SOON_S shows that the term was released.
-LONG_ELECTIONS = {"election min": "20 seconds", "election max": "25 seconds", "heartbeat": "200 ms"}
-SOON_S = 8.0
+# No test waits for this election timeout, so a failover shows that the term was released.
+LONG_ELECTIONS = {"election min": f"{NEVER_S // 2} s", "election max": f"{NEVER_S} s"}
 
 
 def after_stop(host):

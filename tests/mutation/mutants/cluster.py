@@ -1701,4 +1701,26 @@ MUTANTS = (
         "",
         ("unit cluster/store/request_outcomes",),
     ),
+    # --- P7: connections and requests that outlast a node's place in a cluster
+    Mutant(
+        "removed_leader_keeps_its_requests",
+        "cluster/store/requests.py",
+        "self._appended and view.removed != ORIGIN",
+        "False",
+        ("unit cluster/store/requests", "unit cluster/store/request_outcomes"),
+    ),
+    Mutant(
+        "peer_that_dialed_without_a_cluster_is_not_heard",
+        "cluster/node.py",
+        " or self.peers.clusters.is_ours(hello, cluster_id)",
+        "",
+        ("unit cluster/node",),
+    ),
+    Mutant(
+        "raft_of_another_cluster_is_heard",
+        "cluster/node.py",
+        "peers.own_refusals.by or not self._is_of_this_cluster(hello)",
+        "peers.own_refusals.by",
+        ("unit cluster/node", "unit cluster/members/bootstrap"),
+    ),
 )

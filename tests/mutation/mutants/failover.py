@@ -1425,4 +1425,12 @@ MUTANTS = (
         "return report.was_emergency_primary and",
         ("unit failover/database/rules",),
     ),
+    # --- P6.13: an inherited watchdog
+    Mutant(
+        "lease_postpones_the_kill_under_an_inherited_watchdog",
+        "failover/controller.py",
+        "now.lease_ns and self._watchdog.phase is not WatchdogPhase.INHERITED",
+        "now.lease_ns",
+        ("unit failover/controller",),
+    ),
 )

@@ -1,33 +1,34 @@
-"""A replicating database in a JSON file, and its `replication` agent: this file, run as a program.
+"""A replicating database in a file, and its `replication` agent: this file, run as a program.
 
 The databases of a test share a directory. A replica copies from its source whenever it is asked for its
 position, and when the source is demoted. As hosts on loopback share an address, `follow` finds the source by
 RAFTCTL_PROMOTION.
 """
 
-from __future__ import annotations
-
-import contextlib
+# Each poll starts this program, so it imports only what is built in.
 import fcntl
-import json
+import marshal
 import os
 import sys
 import time
 
 
-@contextlib.contextmanager
-def _databases(directory):
-    """Yield name → state under a lock, and save the changes."""
-    path = os.path.join(directory, "databases.json")
-    with open(f"{path}.lock", "a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        found = {}
-        with contextlib.suppress(FileNotFoundError), open(path) as file:
-            found = json.load(file)
-        yield found
-        with open(f"{path}.new", "w") as file:
-            json.dump(found, file)
-        os.rename(f"{path}.new", path)
+class _Databases:
+    """A context manager that provides name → state under a lock, and saves the changes."""
+
+    def __init__(self, directory):
+        self._path = os.path.join(directory, "databases")
+
+    def __enter__(self):
+        self._file = open(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644), "r+b")
+        fcntl.flock(self._file, fcntl.LOCK_EX)
+        self._found = marshal.loads(self._file.read() or marshal.dumps({}))
+        return self._found
+
+    def __exit__(self, kind, *_):
+        with self._file:
+            if kind is None:
+                os.pwrite(self._file.fileno(), marshal.dumps(self._found), 0)
 
 
 class FakeDatabase:
@@ -39,7 +40,7 @@ class FakeDatabase:
     def __init__(self, directory, name, writes=()):
         self._directory = str(directory)
         self._name = name
-        with _databases(self._directory) as found:
+        with _Databases(self._directory) as found:
             found[name] = {
                 "role": "replica",
                 "history": "unknown" if writes else "empty",
@@ -65,16 +66,16 @@ class FakeDatabase:
         return [sys.executable, "-S", path, self._name]
 
     def __getitem__(self, key):
-        with _databases(self._directory) as found:
+        with _Databases(self._directory) as found:
             return found[self._name][key]
 
     def set(self, **changes):
-        with _databases(self._directory) as found:
+        with _Databases(self._directory) as found:
             found[self._name].update(changes)
 
     def write(self, value):
         """Return whether the database has accepted `value`."""
-        with _databases(self._directory) as found:
+        with _Databases(self._directory) as found:
             own = found[self._name]
             is_writable = own["role"] == "primary" and not own["is_down"]
             own["writes"] += [value] * is_writable
@@ -108,9 +109,9 @@ def _run(found, own, verb, directory):
         own.update(follows=promotion, promotion="")
     elif verb == "save":
         own["follows"] = ""
-        copy = os.path.join(directory, f"copy-{os.urandom(4).hex()}.json")
+        copy = os.path.join(directory, f"copy-{os.urandom(4).hex()}")
         with open(copy, "w") as file:
-            json.dump(own["writes"], file)
+            file.write(" | ".join(own["writes"]))
         print(copy)
     _replicate(found)
     if verb == "position":
@@ -120,11 +121,11 @@ def _run(found, own, verb, directory):
 
 def _main(name, verb, *host):
     directory = os.path.dirname(__file__)
-    with _databases(directory) as found:
+    with _Databases(directory) as found:
         if verb != "position":
             found[name]["verbs"].append(verb + " discard" * bool(os.environ["RAFTCTL_DISCARD"]))
     while True:
-        with _databases(directory) as found:
+        with _Databases(directory) as found:
             if verb not in found[name]["hangs"]:
                 _run(found, found[name], verb, directory)
                 return

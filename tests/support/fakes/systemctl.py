@@ -22,7 +22,7 @@ from __future__ import annotations
 
 SCRIPT = """\
 #!/bin/sh
-cd "$(dirname "$0")/units" || exit 9
+cd "${0%/*}/units" || exit 9
 [ ! -e prelude ] || . ./prelude
 if [ -e unresponsive ]; then
     [ "$1" != show ] || [ -e stays-unresponsive ] || rm unresponsive
@@ -34,34 +34,37 @@ show) echo >> ../queries; echo "$@" >> ../queried ;;
 *) echo "$@" | sed 's/--no-ask-password //' >> ../calls ;;
 esac
 while [ "$1" != "${1#-}" ]; do shift; done
-read_or() { cat "$1" 2>/dev/null || echo "$2"; }
+# A query uses only builtins, because the tests make thousands of them.
+read_or() { value=$2; [ ! -e "$1" ] || read -r value < "$1"; }
+show() { case ,$asked, in *,"${1%%=*}",*) printf '%s\\n' "$1" ;; esac; }
 verb=$1
 shift
 for unit; do
     case $verb/$unit in
-    show/--property=*) asked=$(echo "${unit#*=}" | tr , '|') ;;
+    show/--property=*) asked=${unit#*=} ;;
     */-*) ;;
     start/*) if [ -e "fails-$unit" ]; then echo failed > "$unit"; echo "Job for $unit failed" >&2; exit 1; fi
         if [ -e reexec ]; then mv reexec unresponsive; echo activating > "$unit"; exit 1; fi
         [ -e "ends-$unit" ] || echo active > "$unit" ;;
     stop/*) if [ -e "hangs-$unit" ]; then echo deactivating > "$unit"
-        elif [ -e "slow-$unit" ] && [ "$(read_or "$unit")" = active ]; then echo deactivating > "$unit"
+        elif [ -e "slow-$unit" ] && { read_or "$unit"; [ "$value" = active ]; }; then
+            echo deactivating > "$unit"
             (sleep "$(cat "slow-$unit")"; echo inactive > "$unit") >/dev/null 2>&1 &
         elif [ ! -e "stays-$unit" ]; then echo inactive > "$unit"; fi ;;
     kill/*) [ ! -e "empty-$unit" ] || echo "Failed to kill unit $unit: No matching processes to kill" >&2
         echo failed > "$unit" ;;
-    show/*) grep -E "^($asked)=|^$" <<END ;;
-TimeoutStopUSec=1min 30s
-$(read_or "more-$unit" Result=success)
-LoadState=$(read_or "load-$unit" loaded)
-ActiveState=$(read_or "$unit" inactive)
-UnitFileState=$(read_or "file-$unit" static)
-Type=$(read_or "type-$unit" simple)
-ConsistsOf=$(read_or "parts-$unit")
-Triggers=$(read_or "triggers-$unit")
-TriggeredBy=$(read_or "triggered-$unit")
-
-END
+    show/*) show TimeoutStopUSec='1min 30s'
+        if [ -e "more-$unit" ]; then
+            while read -r line || [ -n "$line" ]; do show "$line"; done < "more-$unit"
+        else show Result=success; fi
+        read_or "load-$unit" loaded; show "LoadState=$value"
+        read_or "$unit" inactive; show "ActiveState=$value"
+        read_or "file-$unit" static; show "UnitFileState=$value"
+        read_or "type-$unit" simple; show "Type=$value"
+        read_or "parts-$unit"; show "ConsistsOf=$value"
+        read_or "triggers-$unit"; show "Triggers=$value"
+        read_or "triggered-$unit"; show "TriggeredBy=$value"
+        echo ;;
     esac
 done
 """
@@ -78,7 +81,7 @@ esac
 """
 SYSTEMD_RUN = """\
 #!/bin/sh
-cd "$(dirname "$0")/units" || exit 9
+cd "${0%/*}/units" || exit 9
 printf 'systemd-run %s\\n' "$*" >> ../calls
 [ ! -e systemd-run ] || . ./systemd-run
 for option; do case $option in --unit=*) unit=${option#*=}; esac; done

@@ -100,14 +100,14 @@ class HookCluster:
         self.cluster.leader()
         return self.wait_running_on_leader()
 
-    def assert_fails_over(self, host, within_s):
-        """Assert that the application moves off `host` with no overlap and a gap under `within_s`.
+    def assert_fails_over(self, host):
+        """Assert that the application moves off `host` with no overlap, and return its new host.
 
-        Return its new host.
+        The default takeover delay outlasts the test, so this also shows that the successor did not wait for
+        it.
         """
         found = self.wait_running(other_than=host)
         self.assert_exclusive(2)
-        assert self.gap_s() < within_s
         return found
 
     def assert_exclusive(self, min_starts):
@@ -118,12 +118,6 @@ class HookCluster:
             assert (event == "begin") == (owner is None) and owner in (None, host), self.lines()
             owner = host if event == "begin" else None
         assert sum(1 for line in self.lines() if line[2] == "begin") >= min_starts
-
-    def gap_s(self):
-        """Return the time between the last stop and the following start."""
-        found = self.lines()
-        end = max(at for at, line in enumerate(found) if line[2] == "end")
-        return (int(found[end + 1][0]) - int(found[end][0])) / 1e9
 
 
 class LeadCluster(HookCluster):

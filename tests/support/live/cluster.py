@@ -12,16 +12,20 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Callable, ClassVar, NamedTuple, NoReturn
+from typing import IO, TYPE_CHECKING, Any, Callable, ClassVar, NamedTuple, NoReturn
 
 from raftctl.client import CommandClient
 from raftctl.util.errors import RaftctlError
 from support import paths
+from support.live.fork_server import NODE_NAME, Fork, ForkServer
 
 if TYPE_CHECKING:
     from support.live.namespaces import Network
+
+    Process = subprocess.Popen[bytes] | Fork
 
 TOP = str(paths.TOP)
 # -S, as in the packed executable, so that the user's site-packages cannot affect the tests.
@@ -30,9 +34,8 @@ PROGRAM = [sys.executable, "-S", os.path.join(TOP, "raftctl.py")]
 WITH_SITE = [sys.executable, os.path.join(TOP, "raftctl.py")]
 # A command prefix that drops root's right to read and write any file.
 UNPRIVILEGED = ["unshare", "--user"] if os.geteuid() == 0 else []
-# For tests without failover, so that a busy machine cannot trigger an election. The first election is not
-# delayed, because the bootstrapping node campaigns at once.
-SLOW_ELECTIONS = {"election min": "10 seconds", "election max": "15 seconds"}
+# For a test that waits for an election timeout or for the end of a lease, as after the loss of a host.
+SHORT_ELECTIONS = {"election min": "1 second", "election max": "2 seconds"}
 # Generous, because the machine may be busy. Only a failing test waits this long.
 WAIT_TIMEOUT_S = 60.0
 # For a timeout, lease or expiry that must not produce the result that a test waits for.
@@ -108,22 +111,26 @@ def wait_for(condition: Callable[[], Any], what: str | Callable[[], str]) -> Any
     """Poll `condition` and return its first true value; fail after WAIT_TIMEOUT_S.
 
     `what` describes the expected state. If it is a function, it is called only on failure, so it can report
-    the actual state. A `MissedReply` counts as false. Polling backs off from 10 to 50 ms to save CPU time.
+    the actual state. A `MissedReply` counts as false.
+
+    The pauses grow with the wait, and with the cost of `condition`, to leave the CPU to the daemons.
     """
-    deadline = time.monotonic() + WAIT_TIMEOUT_S
-    pause_s = 0.01
+    began_s = time.monotonic()
     missed = None
-    while time.monotonic() < deadline:
+    while (asked_s := time.monotonic()) < began_s + WAIT_TIMEOUT_S:
         try:
             if value := condition():
                 return value
             missed = None
         except MissedReply as error:
             missed = error
-        time.sleep(pause_s)
-        pause_s = min(pause_s * 1.5, 0.05)
+        now_s = time.monotonic()
+        time.sleep(max(0.01, min((now_s - began_s) / 10, 0.1), min(2 * (now_s - asked_s), 0.5)))
     description = what if isinstance(what, str) else what()
-    raise AssertionError(f"timed out after {WAIT_TIMEOUT_S:g} s waiting for: {description}") from missed
+    load = f"load average {os.getloadavg()[0]:.1f}"
+    raise AssertionError(
+        f"timed out after {WAIT_TIMEOUT_S:g} s ({load}) waiting for: {description}"
+    ) from missed
 
 
 def raftctl(*args: str, **options: Any) -> subprocess.CompletedProcess[bytes]:
@@ -161,6 +168,7 @@ def _process_state(pid: int) -> str:
 class ProcessEntry(NamedTuple):
     pid: int
     parent: int
+    name: str
     argv: list[str]
 
 
@@ -169,13 +177,14 @@ def processes() -> Iterator[ProcessEntry]:
     for name in filter(str.isdigit, os.listdir("/proc")):
         try:
             with open(f"/proc/{name}/stat", encoding="ascii", errors="replace") as file:
-                state, parent = file.read().rpartition(")")[2].split()[:2]
+                command, _, rest = file.read().partition("(")[2].rpartition(")")
+            state, parent = rest.split()[:2]
             with open(f"/proc/{name}/cmdline", "rb") as file:
                 argv = os.fsdecode(file.read()).split("\0")[:-1]
         except (FileNotFoundError, ProcessLookupError):
             continue
         if state != "Z":
-            yield ProcessEntry(int(name), int(parent), argv)
+            yield ProcessEntry(int(name), int(parent), command, argv)
 
 
 def node_of(supervisor: int) -> int | None:
@@ -184,7 +193,8 @@ def node_of(supervisor: int) -> int | None:
         (
             process.pid
             for process in processes()
-            if process.parent == supervisor and "--supervisor-fd" in process.argv
+            if process.parent == supervisor
+            and ("--supervisor-fd" in process.argv or process.name == NODE_NAME)
         ),
         None,
     )
@@ -192,6 +202,8 @@ def node_of(supervisor: int) -> int | None:
 
 class Host:
     """A supervisor and its node, with their own configuration, data directory and log."""
+
+    forks: ClassVar[ForkServer | None] = None
 
     def __init__(
         self,
@@ -205,7 +217,9 @@ class Host:
         self.address = f"tcp://{ip}:{port}"
         # As in `status`, unless a "name" is configured. Hosts on loopback share an IP address.
         self.name = f"{ip}:{port}" if ip == "127.0.0.1" else ip
+        self._in_network = list(inside)  # from `Network.inside`
         self._inside = list(inside)
+        self.environment: dict[str, str] = {}
         # Set to run another checkout or release instead of PROGRAM.
         self.program: Sequence[str] = ()
         self.directory = os.path.join(directory, str(port))
@@ -218,7 +232,7 @@ class Host:
             "logFile": self.log,
             **settings,
         }
-        self.supervisor: subprocess.Popen[bytes] | None = None
+        self.supervisor: Process | None = None
         self.write_config()
 
     def write_config(self) -> None:
@@ -228,25 +242,38 @@ class Host:
     def start(self, *args: str) -> None:
         self.supervisor = self.spawn("start", *args)
 
-    def spawn(self, *args: str) -> subprocess.Popen[bytes]:
+    def spawn(self, *args: str) -> Process:
         """Start a command on this host, in a session of its own."""
-        with open(os.path.join(self.directory, "stderr"), "ab") as errors:
-            return subprocess.Popen(
-                [*self._inside, *(self.program or PROGRAM), "-c", self.config, *args],
-                start_new_session=True,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=errors,
-            )
+        with open(os.devnull, "wb") as output, open(os.path.join(self.directory, "stderr"), "ab") as errors:
+            return self._start(args, output, errors)
 
     def raftctl(self, *args: str) -> subprocess.CompletedProcess[bytes]:
         """Run the command line on this host."""
-        return subprocess.run(
-            [*self._inside, *(self.program or PROGRAM), "-c", self.config, *args],
-            capture_output=True,
-            timeout=WAIT_TIMEOUT_S,
-            check=False,
+        with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+            process = self._start(args, output, errors)
+            try:
+                status = process.wait(WAIT_TIMEOUT_S)
+            finally:
+                process.kill()
+            output.seek(0)
+            errors.seek(0)
+            return subprocess.CompletedProcess(args, status, output.read(), errors.read())
+
+    def _start(self, args: Sequence[str], output: IO[bytes], errors: IO[bytes]) -> Process:
+        args = "-c", self.config, *args
+        environment = {**os.environ, **self.environment}
+        is_plain = not self.program and self._inside == self._in_network
+        if is_plain and self.forks and self.forks.can_start(environment):
+            path = self._inside[-1].partition("=")[2] if self._inside else "/proc/thread-self/ns/net"
+            with open(os.devnull, "rb") as nothing, open(path, "rb") as network:
+                return self.forks.start(args, environment, (nothing, output, errors, network))
+        return subprocess.Popen(
+            [*self._inside, *(self.program or PROGRAM), *args],
+            env=environment,
+            start_new_session=True,
             stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=errors,
         )
 
     def read_json(self, *args: str) -> Any:
@@ -325,8 +352,8 @@ class Host:
 class Cluster:
     """Hosts that list each other in "clusterNodes". As a context manager, it stops them on exit."""
 
-    # Generous timeouts, so that a busy machine does not cause spurious elections.
-    SETTINGS: ClassVar = {"election min": "1 second", "election max": "2 seconds", "heartbeat": "200 ms"}
+    # A busy machine must not cause an election. The first one is not delayed, nor is one after a RELEASE.
+    SETTINGS: ClassVar = {"election min": "10 seconds", "election max": "15 seconds", "heartbeat": "200 ms"}
 
     def __init__(self, directory: Any, count: int, network: Network | None = None, **settings: Any) -> None:
         """With a `network`, each host gets its own namespace; otherwise all share the loopback interface."""
@@ -360,10 +387,10 @@ class Cluster:
             host.start()
         return self
 
-    def restore_election_timeouts(self) -> None:
-        """Undo SLOW_ELECTIONS from each host's next start, for a step that needs an election timeout."""
+    def shorten_elections(self) -> None:
+        """Use SHORT_ELECTIONS from each host's next start, for a step that needs an election timeout."""
         for host in self.hosts:
-            host.settings.update(self.SETTINGS)
+            host.settings.update(SHORT_ELECTIONS)
             host.write_config()
 
     def leaders(self) -> list[Host]:

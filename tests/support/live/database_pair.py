@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from support.fakes.database_agent import FakeDatabase
-from support.live.cluster import Cluster, wait_for
+from support.live.cluster import SHORT_ELECTIONS, Cluster, wait_for
 
 
 class Pair(Cluster):
     """Two servers and a witness. Only the first has data."""
 
     def __init__(self, directory):
-        super().__init__(directory, 3, **{"takeover delay": "1 s"})
+        super().__init__(directory, 3, **{"takeover delay": "1 s"}, **SHORT_ELECTIONS)
         self.databases = [FakeDatabase(directory, "one", ["first"]), FakeDatabase(directory, "two")]
         for number, host in enumerate(self.hosts):
             host.settings["name"] = f"h{number + 1}"

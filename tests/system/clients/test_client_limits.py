@@ -10,7 +10,6 @@ import socket
 import pytest
 from support.live.cluster import (
     NEVER_S,
-    SLOW_ELECTIONS,
     WAIT_TIMEOUT_S,
     Cluster,
     free_ports,
@@ -34,7 +33,7 @@ def endpoint_of(host, kind):
 
 def test_client_that_leaks_connections_cannot_exhaust_file_descriptors(tmp_path):
     """Without a free descriptor for a new WAL segment, the node would exit with 74 and stay down."""
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster, contextlib.ExitStack() as stack:
+    with Cluster(tmp_path, 3) as cluster, contextlib.ExitStack() as stack:
         for host, port in zip(cluster.hosts, free_ports(3)):
             host.settings["command_port"] = port
             host.write_config()
@@ -89,7 +88,7 @@ def test_join_is_canceled_when_its_client_disconnects(tmp_path, monkeypatch, kin
 
 @pytest.mark.parametrize("kind", ["unix", "tcp"])
 def test_request_that_timed_out_on_a_frozen_node_does_not_overwrite_a_newer_write(tmp_path, kind):
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 3) as cluster:
         for host, port in zip(cluster.hosts, free_ports(3)):
             host.settings["command_port"] = port
             host.write_config()

@@ -9,7 +9,7 @@ import select
 
 import pytest
 from support.fakes.rpc_server import unix
-from support.live.cluster import SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
+from support.live.cluster import WAIT_TIMEOUT_S, Cluster, wait_for
 
 from raftctl.net.acceptor import CAP, SPARE
 
@@ -20,7 +20,7 @@ TTL_S = 1.5 * WAIT_TIMEOUT_S
 
 @pytest.mark.parametrize("crowd", ["idle", "watch", "wait"])
 def test_operator_and_lock_holder_get_through(tmp_path, crowd):
-    with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster, contextlib.ExitStack() as stack:
+    with Cluster(tmp_path, 2) as cluster, contextlib.ExitStack() as stack:
         host = cluster.start().leader()
         done = tmp_path / "done"
         job = ("sh", "-c", 'until [ -e "$0" ]; do sleep 0.2; done', done)

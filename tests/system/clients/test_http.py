@@ -8,7 +8,7 @@ import os
 import socket
 
 import pytest
-from support.live.cluster import SLOW_ELECTIONS, wait_for
+from support.live.cluster import SHORT_ELECTIONS, wait_for
 from support.live.web import WAIT_TIMEOUT_S, fetch, web_cluster
 
 CONNECTIONS = 300
@@ -16,7 +16,7 @@ CONNECTIONS = 300
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with web_cluster(tmp_path_factory.mktemp("http"), 3, **SLOW_ELECTIONS) as created:
+    with web_cluster(tmp_path_factory.mktemp("http"), 3) as created:
         created.start().leader()
         yield created
 
@@ -25,6 +25,7 @@ def leader_among(hosts):
     return [host for host in hosts if fetch(host, "/leader") == (200, b"LEADER\n")]
 
 
+@pytest.mark.smoke
 def test_p2_only_the_leader_returns_200_and_all_are_live_and_ready(cluster):
     leader = cluster.leader()
     wait_for(lambda: leader_among(cluster.hosts) == [leader], "only the leader returns 200")
@@ -123,7 +124,7 @@ def is_up(host):
 
 
 def test_leader_endpoint_moves_to_a_follower_when_the_leader_dies(tmp_path):
-    with web_cluster(tmp_path, 3) as cluster:
+    with web_cluster(tmp_path, 3, **SHORT_ELECTIONS) as cluster:
         leader = cluster.start().leader()
         others = [host for host in cluster.hosts if host is not leader]
 

@@ -89,6 +89,7 @@ def job(tmp_path):
                 os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.smoke
 def test_holders_exclude_each_other_and_get_growing_tokens(cluster, job):
     script = "mkdir held && echo $RAFTCTL_LOCK_TOKEN >> tokens && sleep 0.1 && rmdir held"
     processes = [job.start(host, script) for host in cluster.hosts * 2]

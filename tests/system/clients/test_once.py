@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
-from support.live.cluster import SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
+from support.live.cluster import SHORT_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
 from support.live.web import fetch, web_cluster
 
 from raftctl.kv.jobs import JOB_PREFIX
@@ -16,7 +16,7 @@ METRIC = "raftctl_once_last_success_timestamp_seconds"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with web_cluster(tmp_path_factory.mktemp("once"), 3, **SLOW_ELECTIONS) as hosts:
+    with web_cluster(tmp_path_factory.mktemp("once"), 3) as hosts:
         hosts.start().leader()
         yield hosts
 
@@ -50,6 +50,7 @@ def last_success(host, name):
     return next((float(line.removeprefix(prefix)) for line in lines if line.startswith(prefix)), None)
 
 
+@pytest.mark.smoke
 def test_job_runs_once_on_the_leader_and_every_node_exports_its_success(cluster, tmp_path):
     leader = cluster.leader()
     before = int(time.time())
@@ -98,7 +99,7 @@ def test_live_run_makes_the_next_slot_skip(cluster, tmp_path):
 
 
 def test_run_that_falls_into_a_failover_happens_on_the_new_leader(tmp_path):
-    with Cluster(tmp_path, 3) as cluster:
+    with Cluster(tmp_path, 3, **SHORT_ELECTIONS) as cluster:
         former = cluster.start().leader()
         waiters = spawn([host for host in cluster.hosts if host is not former], tmp_path / "late")
         former.kill()

@@ -7,7 +7,7 @@ import json
 import socket
 
 import pytest
-from support.live.cluster import Cluster, free_ports, raftctl, wait_for
+from support.live.cluster import SHORT_ELECTIONS, Cluster, free_ports, raftctl, wait_for
 
 
 @pytest.fixture(scope="module")
@@ -125,7 +125,7 @@ def test_key_and_value_of_maximum_size_are_accepted(host):
 
 
 def test_without_quorum_only_stale_reads_succeed(tmp_path):
-    with Cluster(tmp_path, 3) as cluster:
+    with Cluster(tmp_path, 3, **SHORT_ELECTIONS) as cluster:
         leader = cluster.start().leader()
         leader.request("put", key="k", value="v")
         survivor = next(host for host in cluster.hosts if host is not leader)

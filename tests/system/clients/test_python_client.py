@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support import packing
 from support.live.blocking_reads import instrument, wait_until_blocked
-from support.live.cluster import SLOW_ELECTIONS, TOP, WAIT_TIMEOUT_S, Cluster, freeze, wait_for
+from support.live.cluster import TOP, WAIT_TIMEOUT_S, Cluster, freeze, wait_for
 
 import raftctl
 from raftctl.client import MAX_WAIT_S
@@ -20,7 +20,7 @@ from raftctl.util.error_codes import ErrorCode
 
 @pytest.fixture(scope="module")
 def host(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("client"), 1, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path_factory.mktemp("client"), 1) as cluster:
         yield instrument(cluster).start().leader()
 
 

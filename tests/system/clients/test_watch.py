@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support.live.blocking_reads import instrument, wait_until_blocked
-from support.live.cluster import PROGRAM, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
+from support.live.cluster import PROGRAM, WAIT_TIMEOUT_S, Cluster, wait_for
 
 import raftctl
 from raftctl.actions import MAX_WATCH_MS, TOO_MANY_WATCHERS
@@ -22,7 +22,7 @@ from raftctl.util.error_codes import ErrorCode
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("watch"), 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path_factory.mktemp("watch"), 3) as cluster:
         yield instrument(cluster).start()
 
 

@@ -16,7 +16,7 @@ from concurrent import futures
 import pytest
 from support.live.cluster import (
     PROGRAM,
-    SLOW_ELECTIONS,
+    SHORT_ELECTIONS,
     WAIT_TIMEOUT_S,
     Cluster,
     Host,
@@ -52,7 +52,7 @@ def cold_start(cluster: Cluster, seed: int) -> Host:
 @pytest.fixture(scope="module")
 def seven(tmp_path_factory):
     """A cluster of the maximum size, shared by tests that do not change its membership."""
-    with Cluster(tmp_path_factory.mktemp("seven"), 7, **SLOW_ELECTIONS, heartbeat="2 seconds") as cluster:
+    with Cluster(tmp_path_factory.mktemp("seven"), 7, heartbeat="2 seconds") as cluster:
         cold_start(cluster, 7)
         yield cluster
 
@@ -89,7 +89,7 @@ def test_example_that_distributes_a_file_keeps_it_without_a_quorum(tmp_path):
         script = f'raftctl() {{ {shlex.join([*PROGRAM, "-c", host.config])} "$@"; }}\n{line}'
         return subprocess.call(["sh", "-c", script], cwd=tmp_path, timeout=WAIT_TIMEOUT_S)
 
-    with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2) as cluster:
         leader = cluster.start().leader()
         (follower,) = (host for host in cluster.hosts if host is not leader)
         motd.write_text("published\n")
@@ -115,6 +115,7 @@ def test_state_has_exact_output_and_exit_status(seven):
     assert leader.address.encode()[6:] in raftctl("-c", other.config, "status").stdout
 
 
+@pytest.mark.smoke
 def test_p4_new_leader_runs_its_hook_after_sigkill_and_after_sigterm(tmp_path):
     script = tmp_path / "hook.sh"
     script.write_text(
@@ -170,9 +171,11 @@ def test_second_daemon_on_the_same_directory_exits_with_6(seven):
     assert host.state() == "LEADER"
 
 
-def test_node_inherits_the_interpreter_options_of_its_supervisor(seven):
-    with open(f"/proc/{seven.leader().node_pid}/cmdline", "rb") as file:
-        arguments = os.fsdecode(file.read()).split("\0")
+def test_node_inherits_the_interpreter_options_of_its_supervisor(tmp_path):
+    with Cluster(tmp_path, 1) as cluster:
+        cluster.hosts[0].program = PROGRAM  # not a fork
+        with open(f"/proc/{cluster.start().leader().node_pid}/cmdline", "rb") as file:
+            arguments = os.fsdecode(file.read()).split("\0")
     assert "-S" in arguments[: arguments.index(PROGRAM[-1])]
 
 
@@ -191,7 +194,7 @@ def test_node_exits_when_its_supervisor_dies(tmp_path):
 def test_join_to_a_full_cluster_exits_with_1_and_reports_the_reason(tmp_path, seven):
     follower = next(host for host in seven.hosts if host is not seven.leader())
     with Cluster(tmp_path, 0) as lone:
-        eighth = Host(str(tmp_path), free_ports(1)[0], {**Cluster.SETTINGS, **SLOW_ELECTIONS})
+        eighth = Host(str(tmp_path), free_ports(1)[0], Cluster.SETTINGS)
         lone.hosts.append(eighth)
         lone.start().leader()
         joined = raftctl("-c", eighth.config, "join", follower.address)
@@ -203,7 +206,7 @@ def test_join_to_a_full_cluster_exits_with_1_and_reports_the_reason(tmp_path, se
 @pytest.fixture
 def proxied(tmp_path):
     """Yield a running cluster of three named hosts, and the proxies in front of them."""
-    cluster = Cluster(tmp_path, 3, **SLOW_ELECTIONS)
+    cluster = Cluster(tmp_path, 3)
     for number, host in enumerate(cluster.hosts):
         host.settings["name"] = f"n{number}"
         host.write_config()
@@ -256,7 +259,7 @@ def test_drain_by_name_succeeds_right_after_either_node_starts(proxied):
 
 
 def test_follower_and_leader_both_report_a_frozen_or_dead_member(tmp_path):
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 3) as cluster:
         leader = cold_start(cluster, 1)
         follower, other = [host for host in cluster.hosts if host is not leader]
         pid = other.node_pid
@@ -347,10 +350,10 @@ def test_removed_member_can_rejoin_and_leader_can_leave(tmp_path):
 
 
 def test_join_returns_once_the_node_votes_and_all_but_the_last_voter_can_leave(tmp_path):
-    with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2) as cluster:
         leader = cold_start(cluster, 2)
         follower = next(host for host in cluster.hosts if host is not leader)
-        lone = Host(str(tmp_path), free_ports(1)[0], {**Cluster.SETTINGS, **SLOW_ELECTIONS})
+        lone = Host(str(tmp_path), free_ports(1)[0], Cluster.SETTINGS)
         cluster.hosts.append(lone)
         lone.start()
         wait_for(lambda: lone.state() == "LEADER", "a cluster of one")
@@ -375,7 +378,7 @@ def test_join_returns_once_the_node_votes_and_all_but_the_last_voter_can_leave(t
 def standalone_hosts(tmp_path, count):
     """Return hosts that each form their own cluster, grouped in a `Cluster` only for cleanup."""
     cluster = Cluster(tmp_path, 0)
-    settings = {**Cluster.SETTINGS, **SLOW_ELECTIONS}
+    settings = Cluster.SETTINGS
     cluster.hosts += [Host(str(tmp_path), port, settings) for port in free_ports(count)]
     return cluster
 
@@ -445,7 +448,7 @@ def killed(tmp_path_factory):
 
     Keep the tests that use them last, so that these hosts do not idle during other tests.
     """
-    with Cluster(tmp_path_factory.mktemp("killed"), 3) as cluster:
+    with Cluster(tmp_path_factory.mktemp("killed"), 3, **SHORT_ELECTIONS) as cluster:
         yield cluster
 
 

@@ -11,6 +11,7 @@ from support.live.cluster import TOP, Cluster, wait_for
 sys.path.insert(0, os.path.join(TOP, "tests", "lab"))
 
 from harness import clients
+from support.live.cluster import SHORT_ELECTIONS
 
 ROUNDS = 3
 CLIENTS = 2  # per host
@@ -28,7 +29,7 @@ def final_reads(hosts, keys):
 
 
 def test_p1_p3_history_is_linearizable_across_kills_of_all_nodes(tmp_path):
-    with Cluster(tmp_path, 3) as cluster:
+    with Cluster(tmp_path, 3, **SHORT_ELECTIONS) as cluster:
         cluster.start().leader()
         for number in range(ROUNDS):
             keys = [f"{number}-{key}" for key in "abc"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.live.cluster import NEVER_S, SLOW_ELECTIONS, TOP, WITH_SITE, Cluster, raftctl, wait_for
+from support.live.cluster import NEVER_S, TOP, WITH_SITE, Cluster, raftctl, wait_for
 
 # An idle node soon saves its commit index, after which the key would no longer be in doubt.
 NEVER_IDLE = f"from raftctl.raft import core_state; core_state.IDLE_NS = {NEVER_S} * 10**9"
@@ -27,7 +27,7 @@ def test_first_stale_read_after_a_restart_returns_committed_data(tmp_path):
 
 def test_key_written_just_before_a_power_failure_is_never_reported_missing(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(NEVER_IDLE)
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 3) as cluster:
         for host in cluster.hosts:
             host.program = ["env", f"PYTHONPATH={tmp_path}:{TOP}", *WITH_SITE]
         cluster.start()

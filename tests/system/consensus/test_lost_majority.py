@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 
+import pytest
 from support.live.cluster import Cluster, wait_for
 from support.live.data_loss import move_data_aside, put
 
@@ -45,6 +46,7 @@ def test_p3_survivor_recovers_and_the_others_rejoin_with_empty_disks(tmp_path):
         put(third, c="3")
 
 
+@pytest.mark.smoke
 def test_p3_backup_has_all_acknowledged_writes_and_restores_to_a_new_or_running_cluster(tmp_path):
     with Cluster(tmp_path, 2) as cluster:
         first, second = cluster.start().hosts

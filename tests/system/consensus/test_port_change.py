@@ -7,7 +7,7 @@ import os
 import re
 import threading
 
-from support.live.cluster import SLOW_ELECTIONS, Cluster, Host, free_ports, wait_for
+from support.live.cluster import Cluster, Host, free_ports, wait_for
 
 
 def move(host, port, listed=None):
@@ -33,7 +33,7 @@ def identities(cluster):
 
 
 def test_p7_members_can_change_ports_but_a_clone_cannot_take_over(tmp_path):
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 3) as cluster:
         leader = cluster.start().leader()
         before = set(identities(cluster))
         check_port_change_under_writes(cluster, leader)
@@ -100,7 +100,7 @@ def check_all_ports_change(cluster):
     listed = [f"tcp://127.0.0.1:{port}" for port in ports]
     for host, port in zip(cluster.hosts, ports):
         move(host, port, listed)
-    cluster.restore_election_timeouts()
+    cluster.shorten_elections()
     leader = cluster.start().leader()
     assert leader.request("get", key="kept")["value"] == "yes"
     for host in cluster.hosts:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from support.live.cluster import Cluster, raftctl, wait_for
+from support.live.cluster import SHORT_ELECTIONS, Cluster, raftctl, wait_for
 
 
 def test_highest_priority_leads_and_witness_never_does(tmp_path):
     # Preemption waits for 5 × election max.
-    with Cluster(tmp_path, 3) as cluster:
+    with Cluster(tmp_path, 3, **SHORT_ELECTIONS) as cluster:
         witness, ordinary, preferred = cluster.hosts  # the witness bootstraps the cluster
         witness.settings["priority"] = 0
         preferred.settings.update({"priority": 200, "preempt": True, "preempt delay": "1 s"})

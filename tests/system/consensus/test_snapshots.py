@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 
-from support.live.cluster import SLOW_ELECTIONS, TOP, WITH_SITE, Cluster, Host, raftctl, wait_for
+from support.live.cluster import TOP, WITH_SITE, Cluster, Host, raftctl, wait_for
 
 from raftctl.storage.snapshots import is_snapshot_name
 
@@ -55,7 +55,7 @@ def fill(host: Host, first: int, count: int) -> None:
 def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_path):
     """Pitfall 4.2."""
     (tmp_path / "sitecustomize.py").write_text(PAUSE_READS)
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 3) as cluster:
         for host in cluster.hosts:
             host.program = ["env", f"PYTHONPATH={tmp_path}:{TOP}", *WITH_SITE]
         leader = cluster.start().leader()
@@ -85,7 +85,7 @@ def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_pat
         fill(leader, ROUNDS + 3, 2)
         for host in cluster.hosts:
             assert host.stop() == 0
-        cluster.restore_election_timeouts()
+        cluster.shorten_elections()
         cluster.start().leader()
         for host in cluster.hosts:
             wait_for(lambda host=host: status_of(host)["snapshotIndex"] > 50, "the snapshot is loaded")
@@ -106,7 +106,7 @@ def test_the_log_stays_small_in_memory_and_on_disk(tmp_path):
 
 
 def test_p9_full_store_rejects_only_writes_that_exceed_limit(tmp_path):
-    with Cluster(tmp_path, 2, storeLimit="1 MiB", **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2, storeLimit="1 MiB") as cluster:
         leader = cluster.start().leader()
         follower = next(host for host in cluster.hosts if host is not leader)
         for key in range(5):

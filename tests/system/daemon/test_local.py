@@ -72,6 +72,7 @@ def run(command, directory):
     )
 
 
+@pytest.mark.smoke
 def test_local_cluster_prints_working_commands_fails_over_and_cleans_up(tmp_path):
     local = Local(tmp_path, "3")
     try:

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 
-from support.live.cluster import SLOW_ELECTIONS, Cluster, raftctl, wait_for
+from support.live.cluster import Cluster, raftctl, wait_for
 
 
 def test_daemons_survive_replacement_of_their_zipapp(tmp_path):
@@ -92,7 +92,7 @@ with raftctl.connect(sys.argv[2], timeout=60) as cluster:
 def test_status_reports_a_moved_program_until_it_is_back(tmp_path):
     program = tmp_path / "raftctl.pyz"
     assert raftctl("pack", "-o", str(program)).returncode == 0
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 3) as cluster:
         host, other, _ = cluster.hosts
         host.program = [sys.executable, "-S", str(program)]
         leader = cluster.start().leader()

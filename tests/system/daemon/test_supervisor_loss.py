@@ -9,18 +9,17 @@ import signal
 import time
 
 import pytest
-from support.after_stop import after_stop
+from support.after_stop import LONG_ELECTIONS, after_stop
 from support.live import cluster
 from support.live.application_cluster import HookCluster
-from support.live.cluster import NEVER_S, Host, free_ports, has_exited, raftctl, wait_for
+from support.live.cluster import NEVER_S, SHORT_ELECTIONS, Host, free_ports, has_exited, raftctl, wait_for
 
 from raftctl.storage import datadir
 
 
 def slow_cluster(directory):
     """Return three hosts whose election timeout outlasts a test. The first election does not wait for it."""
-    elections = {"election min": f"{NEVER_S // 2} s", "election max": f"{NEVER_S} s"}
-    return HookCluster(directory, (0.0, 0.0, 0.0), delays=(f"{NEVER_S} s",) * 3, **elections)
+    return HookCluster(directory, (0.0, 0.0, 0.0), delays=(f"{NEVER_S} s",) * 3, **LONG_ELECTIONS)
 
 
 @contextlib.contextmanager
@@ -200,7 +199,7 @@ def test_p6_new_leader_waits_for_after_stop_that_starts_late(tmp_path, monkeypat
     (directory / "sitecustomize.py").write_text(BLOCK_AFTER_STOP)
     monkeypatch.setenv("PYTHONPATH", str(directory))
     monkeypatch.setattr(cluster, "PROGRAM", cluster.WITH_SITE)
-    with HookCluster(tmp_path, (0.0, 0.0, 0.0), delays=("1 s",) * 3) as world:
+    with HookCluster(tmp_path, (0.0, 0.0, 0.0), delays=("1 s",) * 3, **SHORT_ELECTIONS) as world:
         first = world.wait_running_on_leader()
         others = [host for host in world.cluster.hosts if host is not first]
         # If the hook were still running, the node would kill it together with the application.

@@ -8,7 +8,7 @@ import pytest
 from support.fakes.systemctl import FakeSystemctl
 from support.keys import write_secret
 from support.live import namespaces
-from support.live.cluster import LEADER_HOOK_FINISHED, Cluster, wait_for
+from support.live.cluster import LEADER_HOOK_FINISHED, SHORT_ELECTIONS, Cluster, wait_for
 from support.live.namespaces import Network
 
 WITH_FULL_RUN = (
@@ -40,7 +40,7 @@ def test_a_takeover_and_a_stop_need_no_space_in_run_and_import_nothing(tmp_path,
         "secretFile": str(tmp_path / "secret"),
         "insecure": False,
     }
-    with Network(3) as network, Cluster(tmp_path, 3, network, **keys) as cluster:
+    with Network(3) as network, Cluster(tmp_path, 3, network, **keys, **SHORT_ELECTIONS) as cluster:
         for host in cluster.hosts:
             host.systemd = FakeSystemctl(Path(host.directory) / "bin")
             host._inside += ["unshare", "--mount", "sh", "-c", WITH_FULL_RUN, "sh"]

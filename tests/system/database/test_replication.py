@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from support.fakes.database_agent import FakeDatabase
-from support.live.cluster import NEVER_S, UNPRIVILEGED, Cluster, require_wrapper, wait_for
+from support.live.cluster import NEVER_S, SHORT_ELECTIONS, UNPRIVILEGED, Cluster, require_wrapper, wait_for
 
 
 class Site:
@@ -47,17 +47,18 @@ class Site:
         self.until(lambda: source.raftctl("transfer", target.name).returncode == 0)
 
     def copies(self):
-        return [json.loads(path.read_text()) for path in self.directory.glob("copy-*")]
+        return [path.read_text().split(" | ") for path in self.directory.glob("copy-*")]
 
 
 @pytest.fixture
 def site(tmp_path):
     directory = tmp_path / "databases"
     directory.mkdir(0o700)
-    with Cluster(tmp_path, 3, **{"takeover delay": "1 s"}) as cluster:
+    with Cluster(tmp_path, 3, **{"takeover delay": "1 s"}, **SHORT_ELECTIONS) as cluster:
         yield Site(cluster, directory)
 
 
+@pytest.mark.smoke
 def test_p10_switchovers_and_a_restart_lose_no_write_and_leave_no_copy(site):
     site.start()
     assert site.db2["verbs"][0] == "follow discard" and site.db1.write("a")

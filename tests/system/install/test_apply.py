@@ -38,6 +38,7 @@ def edit(host, **settings):
     host.write_config()
 
 
+@pytest.mark.smoke
 def test_an_edit_is_a_problem_on_every_host_until_it_is_applied(cluster, host):
     other = cluster.hosts[1]
     edit(host, logLevel="debug")

@@ -41,10 +41,36 @@ def program(tmp_path_factory):
     return path
 
 
-@pytest.fixture
-def hosts(tmp_path, program):
-    with Network(3) as network, contextlib.closing(SshHosts(tmp_path, network, program)) as hosts:
+@contextlib.contextmanager
+def make_hosts(directory, program):
+    with Network(3) as network, contextlib.closing(SshHosts(directory, network, program)) as hosts:
         yield hosts
+
+
+@pytest.fixture
+def bare(tmp_path, program):
+    with make_hosts(tmp_path, program) as hosts:
+        yield hosts
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory, program):
+    with make_hosts(tmp_path_factory.mktemp("installed"), program) as hosts:
+        assert "3 of 3 voters, no problems" in hosts.deploy()
+        yield hosts
+
+
+@pytest.fixture
+def hosts(installed):
+    """A running cluster that the tests share. Its directory is what was deployed last, also after a test."""
+    yield installed
+    files = installed.read_all()[installed.names[0]]
+    shutil.rmtree(installed.site)
+    for name, content in files.items():
+        write(
+            installed.site / name, content.decode(), (installed.etc(installed.names[0]) / name).stat().st_mode
+        )
+    installed.config = json.loads(files["config.json"])
 
 
 def read_until(process, text):
@@ -59,43 +85,48 @@ def refuse(hosts, *options, status, says):
     return text
 
 
-def test_a_first_installation_needs_only_the_configuration(hosts):
-    server, _, witness = hosts.names
-    write(hosts.site / "a $(b) 'c'.sh", PASS, 0o755)
-    write(hosts.site / "h1.fence", "password")
-    assert "would start raftctl" in hosts.deploy("--dry-run")
-    assert not (hosts.site / "secret").exists() and not hosts.etc(server).exists()
-    assert not os.listdir(hosts.top / server / "usr/local/bin")
+def test_a_first_installation_adopts_what_is_there_and_keeps_passwords_from_the_witness(bare):
+    server, _, witness = bare.names
+    write(bare.site / "a $(b) 'c'.sh", PASS, 0o755)
+    write(bare.site / "h1.fence", "password")
+    bare.configure(fence={"run": "true PASSWORD", "required": True})
+    original = (bare.site / "config.json").read_text()
+    assert "would start raftctl" in bare.deploy("--dry-run")
+    assert not (bare.site / "secret").exists() and not bare.etc(server).exists()
+    assert not os.listdir(bare.top / server / "usr/local/bin")
 
-    hosts.program = CHECKOUT
-    text = hosts.deploy()
+    write(bare.etc(witness) / "config.json", original + "// edited by hand")
+    refuse(bare, status=NO, says=f"{witness}: /etc/raftctl/config.json differs")
+    write(bare.etc(witness) / "config.json", original)
+    # A copy of the directory may have lost the run bits.
+    write(bare.etc(server) / "stop", "exit 0\n", 0o700)
+    write(bare.site / "stop", "exit 0\n")
+    write(bare.site / "helper.sh", PASS)
+
+    bare.program = CHECKOUT
+    text = bare.deploy()
     assert "saved a new secret" in text and "3 of 3 voters, no problems" in text
-    modes = {path.name: path.stat().st_mode & 0o777 for path in hosts.etc(server).iterdir()}
+    assert "next, run" not in text
+    modes = {path.name: path.stat().st_mode & 0o777 for path in bare.etc(server).iterdir()}
     private = dict.fromkeys((".deployed", "secret", "h1.fence"), 0o600)
-    assert modes == {"config.json": 0o644, "a $(b) 'c'.sh": 0o700, **private}
-    assert list(hosts.read_all()[witness]) == ["config.json", "secret"]
-    assert hosts.read_all()[witness]["secret"] == (hosts.site / "secret").read_bytes()
-    assert all(line.endswith(" sh") for line in (hosts.top / "ssh.log").read_text().splitlines())
+    programs = dict.fromkeys(("a $(b) 'c'.sh", "stop", "helper.sh"), 0o700)
+    assert modes == {"config.json": 0o644, **programs, **private}
+    files = bare.read_all()
+    assert files[server]["config.json"] == original.encode()
+    assert list(files[witness]) == ["config.json", "secret"]
+    assert b"PASSWORD" not in files[witness]["config.json"]
+    assert files[witness]["secret"] == (bare.site / "secret").read_bytes()
+    assert all(line.endswith(" sh") for line in (bare.top / "ssh.log").read_text().splitlines())
 
-    # A second operator has no secret, and a new one would lock the members out.
+
+@pytest.mark.smoke
+def test_a_second_operator_gets_the_secret_and_cannot_lock_the_members_out(hosts):
     (hosts.site / "secret").unlink()
     text = hosts.deploy()
     assert "saved the cluster's secret" in text and "nothing to deploy" in text
-    assert (hosts.site / "secret").read_bytes() == hosts.read_all()[server]["secret"]
+    assert (hosts.site / "secret").read_bytes() == hosts.read_all()[hosts.names[0]]["secret"]
     write_secret(hosts.site / "secret", KEY_B)
     refuse(hosts, "--overwrite", status=USAGE, says="would lock out")
-
-
-def test_adopting_a_witness_takes_the_passwords_of_the_servers_away(hosts):
-    server, _, witness = hosts.names
-    hosts.configure(fence={"run": "true PASSWORD", "required": True})
-    original = (hosts.site / "config.json").read_text()
-    write(hosts.etc(witness) / "config.json", original + "// edited by hand")
-    refuse(hosts, status=NO, says=f"{witness}: /etc/raftctl/config.json differs")
-    write(hosts.etc(witness) / "config.json", original)
-    assert "no problems" in hosts.deploy()
-    assert hosts.read_all()[server]["config.json"] == original.encode()
-    assert b"PASSWORD" not in hosts.read_all()[witness]["config.json"]
 
 
 def test_a_vip_outside_the_servers_subnets_is_refused(hosts):
@@ -103,55 +134,19 @@ def test_a_vip_outside_the_servers_subnets_is_refused(hosts):
     refuse(hosts, status=USAGE, says="203.0.113.50 is not in a local subnet")
 
 
-def test_the_data_of_another_cluster_is_refused(hosts):
-    first, second, third = hosts.names
-    hosts.deploy()
-    hosts.close()
-    shutil.rmtree(hosts.etc(third))
-    (hosts.top / third / "etc/systemd/system/raftctl.service").unlink()
-    hosts.configure(clusterNodes=[third], witness=None)
-    hosts.names = [third]
-    text = refuse(hosts, status=USAGE, says=f"{third} belongs to another cluster, with ")
-    # A cluster orders its members by their random instance IDs.
-    assert f" with {first}, {second};" in text or f" with {second}, {first};" in text
-
-
-def test_a_rollback_does_not_take_replication_away(hosts):
-    hosts.deploy()
-    write(hosts.site / "agent", "#!/bin/sh\necho replica empty\n", 0o755)
-    hosts.configure(replication="agent")
-    with hosts.start() as process:
-        read_until(process, "restarted raftctl")
-        process.kill()
-    refuse(hosts, "--rollback", status=USAGE, says='"replication" is not rolled back')
-
-
-def test_an_outdated_directory_does_not_take_replication_away(hosts):
-    write(hosts.site / "agent", "#!/bin/sh\necho replica empty\n", 0o755)
-    hosts.deploy()
-    for name in hosts.names:
-        write(hosts.etc(name) / "config.json", json.dumps({**hosts.config, "replication": "agent"}))
-    refuse(hosts, status=NO, says='no longer has "replication"')
-
-
 def test_an_outdated_directory_does_not_undo_another_operators_change(hosts, monkeypatch):
-    def edit_as(operator, **keys):
-        monkeypatch.setenv("SUDO_USER", operator)
-        hosts.configure(**keys)
-
-    edit_as("bob")
+    monkeypatch.setenv("SUDO_USER", "ann")
+    hosts.configure(logLevel="warning")
     hosts.deploy()
-    edit_as("ann", logLevel="debug")
-    hosts.deploy()
-    edit_as("bob", logLevel=None, alert="true")
+    monkeypatch.setenv("SUDO_USER", "bob")
+    hosts.configure(logLevel=None, alert="true")
     refuse(hosts, status=NO, says='change to "logLevel"; ann@')
     hosts.deploy("--rollback")
-    hosts.deploy()
+    hosts.deploy("--dry-run")
 
 
 def test_apply_warns_of_an_edit_that_the_next_deployment_refuses(hosts):
     server = hosts.names[0]
-    hosts.deploy()
     apply = "/usr/local/bin/raftctl apply 2>&1"
     assert b"warning" not in hosts.run(server, apply)
     write(hosts.etc(server) / "config.json", json.dumps({**hosts.config, "logLevel": "debug"}))
@@ -162,18 +157,8 @@ def test_apply_warns_of_an_edit_that_the_next_deployment_refuses(hosts):
     assert b"warning" not in hosts.run(server, apply)
 
 
-def test_a_directory_without_run_bits_leaves_scripts_executable(hosts):
-    server = hosts.names[0]
-    write(hosts.etc(server) / "stop", "exit 0\n", 0o755)
-    write(hosts.site / "stop", "exit 0\n")
-    write(hosts.site / "helper.sh", PASS)
-    hosts.deploy()
-    assert all(os.access(hosts.etc(server) / name, os.X_OK) for name in ("stop", "helper.sh"))
-
-
 def test_a_rollback_after_an_upgrade_does_not_undo_an_earlier_edit(hosts):
-    hosts.deploy()
-    hosts.configure(logLevel="debug")
+    hosts.configure(logLevel="error")
     hosts.deploy()
     for name in hosts.names:
         with zipfile.ZipFile(hosts.top / name / "usr/local/bin/raftctl", "a") as program:
@@ -182,18 +167,8 @@ def test_a_rollback_after_an_upgrade_does_not_undo_an_earlier_edit(hosts):
     refuse(hosts, "--rollback", status=NO, says="raftctl help upgrade")
 
 
-def test_a_rollback_after_a_rotation_undoes_only_an_edit_that_came_with_it(hosts):
-    hosts.deploy()
-    hosts.configure(logLevel="debug")
-    hosts.deploy("--rotate-secret")
-    assert "would apply the change" in hosts.deploy("--rollback", "--dry-run")
-    hosts.deploy("--rotate-secret")
-    refuse(hosts, "--rollback", status=NO, says="no deployment to roll back")
-
-
 def test_a_failure_on_one_host_changes_none(hosts):
     first, second, _ = hosts.names
-    hosts.deploy()
     hosts.configure(fence="/etc/raftctl/up.sh")
     write(hosts.site / f"hosts/{first}/up.sh", PASS, 0o755)
     refuse(
@@ -220,6 +195,7 @@ def test_a_failure_on_one_host_changes_none(hosts):
     assert hosts.read_all()[second]["up.sh"] == b"edited by hand"
     refuse(hosts, "--rollback", status=NO, says="no deployment to roll back")
     refuse(hosts, status=NO, says=f"{second}: /etc/raftctl/up.sh")
+    (hosts.etc(second) / "up.sh").unlink()
 
 
 def test_a_failed_trial_restores_the_previous_files(hosts):
@@ -255,7 +231,7 @@ def test_a_repeated_command_finishes_a_restart_and_then_removes_a_file(hosts):
         process.kill()
     text = hosts.deploy()
     assert "no problems" in text and "to restart first" not in text
-    assert sorted(hosts.read_all()[server]) == ["config.json", "redis-agent", "secret"]
+    assert {*hosts.read_all()[server]} == {*before[server], "redis-agent"} - {"old.sh"}
     assert hosts.status()["state"]["term"] == term + 1
 
     (hosts.etc(server) / "redis-agent").unlink()
@@ -263,17 +239,7 @@ def test_a_repeated_command_finishes_a_restart_and_then_removes_a_file(hosts):
     assert hosts.read_all() == before
 
 
-def test_a_cluster_without_a_quorum_is_repaired(hosts):
-    hosts.deploy()
-    hosts.close()
-    for name in hosts.names:
-        write(hosts.etc(name) / "config.json", json.dumps({**hosts.config, "listen": "127.0.0.1"}))
-        hosts.run(name, "/usr/local/sbin/systemctl start raftctl")
-    assert "3 of 3 voters" in hosts.deploy("--overwrite")
-
-
 def test_a_second_operator_is_refused(hosts):
-    hosts.deploy()
     write(hosts.site / "check.sh", f"#!/bin/sh\nuntil [ -e {hosts.top}/go ]; do sleep 0.1; done\n", 0o755)
     hosts.configure(check={"run": "check.sh", "timeout": "2 min"})
     with hosts.start() as process:
@@ -286,8 +252,8 @@ def test_a_second_operator_is_refused(hosts):
 
 
 def test_an_interrupted_rotation_is_resumed_without_an_election(hosts):
-    hosts.deploy()
     old = (hosts.site / "secret").read_bytes()
+    names = sorted(os.listdir(hosts.site))
     term = hosts.status()["state"]["term"]
     with hosts.start("--rotate-secret") as process:
         read_until(process, "present the new key")
@@ -298,17 +264,18 @@ def test_an_interrupted_rotation_is_resumed_without_an_election(hosts):
     new = (hosts.site / "secret").read_bytes()
     assert {files["secret"] for files in hosts.read_all().values()} == {new}
     assert new != old and new.count(b"BEGIN CERTIFICATE") == 1
-    assert sorted(os.listdir(hosts.site)) == ["config.json", "secret"]
+    assert sorted(os.listdir(hosts.site)) == names
     assert hosts.status()["state"]["term"] == term
+    refuse(hosts, "--rollback", status=NO, says="no deployment to roll back")
 
 
-def test_sudo_gets_its_password_from_the_terminal(hosts):
-    for name in hosts.names[:2]:
-        write(hosts.top / name / "usr/local/sbin/id", "#!/bin/sh\necho 1000\n", 0o755)
-        write(hosts.top / name / "usr/local/sbin/sudo", SUDO, 0o755)
-    refuse(hosts, status=NOT_ALLOWED, says="no terminal")
+def test_sudo_gets_its_password_from_the_terminal(bare):
+    for name in bare.names[:2]:
+        write(bare.top / name / "usr/local/sbin/id", "#!/bin/sh\necho 1000\n", 0o755)
+        write(bare.top / name / "usr/local/sbin/sudo", SUDO, 0o755)
+    refuse(bare, status=NOT_ALLOWED, says="no terminal")
     keyboard, terminal = pty.openpty()
-    with hosts.start("--dry-run", stdin=terminal) as process:
+    with bare.start("--dry-run", stdin=terminal) as process:
         for prompt, typed in ((":", "wrong"), ("(try again):", "pass word"), ("(Enter for the same):", "")):
             seen = ""
             while not seen.endswith(prompt):
@@ -319,3 +286,22 @@ def test_sudo_gets_its_password_from_the_terminal(hosts):
     os.close(keyboard)
     os.close(terminal)
     assert process.returncode == 0
+
+
+def test_a_cluster_without_a_quorum_is_repaired_and_its_data_is_not_taken_for_another(bare):
+    first, second, third = bare.names
+    bare.deploy()
+    bare.close()
+    for name in bare.names:
+        write(bare.etc(name) / "config.json", json.dumps({**bare.config, "listen": "127.0.0.1"}))
+        bare.run(name, "/usr/local/sbin/systemctl start raftctl")
+    assert "3 of 3 voters" in bare.deploy("--overwrite")
+
+    bare.close()
+    shutil.rmtree(bare.etc(third))
+    (bare.top / third / "etc/systemd/system/raftctl.service").unlink()
+    bare.configure(clusterNodes=[third], witness=None)
+    bare.names = [third]
+    text = refuse(bare, status=USAGE, says=f"{third} belongs to another cluster, with ")
+    # A cluster orders its members by their random instance IDs.
+    assert f" with {first}, {second};" in text or f" with {second}, {first};" in text

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from support.fakes.systemctl import FakeSystemctl
-from support.live.cluster import SLOW_ELECTIONS, Cluster, Host, free_ports, wait_for
+from support.live.cluster import Cluster, Host, free_ports, wait_for
 
 from raftctl.config.loader import load
 from raftctl.preflight.hazards import has_cluster_run
@@ -16,7 +16,7 @@ SHORT_DELAY = {"takeover delay": "100 ms"}
 
 def start(host):
     host.systemd = FakeSystemctl(Path(host.directory) / "bin")
-    host._inside = ["env", f"PATH={host.systemd.directory}:{os.environ['PATH']}"]
+    host.environment["PATH"] = f"{host.systemd.directory}:{os.environ['PATH']}"
     host.start()
 
 
@@ -43,7 +43,7 @@ def test_an_edit_that_adds_a_hazard_is_refused(tmp_path):
 
 
 def test_a_site_with_a_hazard_runs_reports_it_and_accepts_other_edits(tmp_path):
-    with Cluster(tmp_path, 2, services=["web"], **SHORT_DELAY, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2, services=["web"], **SHORT_DELAY) as cluster:
         for host in cluster.hosts:
             start(host)
         leader = cluster.leader()
@@ -58,7 +58,7 @@ def test_a_site_with_a_hazard_runs_reports_it_and_accepts_other_edits(tmp_path):
 
 
 def test_a_new_host_learns_from_the_members_whether_the_cluster_has_run_resources(tmp_path):
-    with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2) as cluster:
         members = cluster.hosts
         newcomer = Host(str(tmp_path), free_ports(1)[0], {"join": members[0].address})
         (node,) = load(newcomer.config, environ={}).nodes

@@ -16,7 +16,7 @@ import pytest
 from support.fakes.systemctl import FakeSystemctl
 from support.keys import KEY_A, KEY_B, write_secret
 from support.live import namespaces
-from support.live.cluster import SLOW_ELECTIONS, Cluster, Host, wait_for
+from support.live.cluster import Cluster, Host, wait_for
 
 from raftctl.config.schema import KEYS, Applies
 
@@ -111,7 +111,7 @@ def test_every_key_that_a_reload_applies_has_a_row():
 
 @contextlib.contextmanager
 def serving_cluster(parent, network=None, **settings):
-    with Cluster(parent, 2, network, **SLOW_ELECTIONS, **SETTINGS, **settings) as cluster:
+    with Cluster(parent, 2, network, **SETTINGS, **settings) as cluster:
         for host in cluster.hosts:
             directory = Path(host.directory)
             write_secret(directory / "secret", KEY_A)
@@ -123,7 +123,7 @@ def serving_cluster(parent, network=None, **settings):
             host.systemd = FakeSystemctl(directory / "bin")
             host.systemd.write("load-missing.service", "not-found")
             host.systemd.write("fails-broken.service")
-            host._inside += ["env", f"PATH={host.systemd.directory}:{os.environ['PATH']}"]
+            host.environment["PATH"] = f"{host.systemd.directory}:{os.environ['PATH']}"
         yield cluster.start()
         for host in cluster.hosts:
             host.kill()  # a shutdown of both hosts may wait for the long lease
@@ -252,8 +252,15 @@ def make_and_undo(cluster, mistake, command):
     assert observe(cluster, kept) == before
 
 
-@pytest.mark.parametrize("command", ["apply", "svcreload"])
-@pytest.mark.parametrize("mistake", MISTAKES, ids=str)
+# Both commands end in the same reload, so `svcreload` gets only one mistake of each outcome.
+@pytest.mark.parametrize(
+    ("mistake", "command"),
+    [
+        *((each, "apply") for each in MISTAKES),
+        *((next(each for each in MISTAKES if each.outcome is outcome), "svcreload") for outcome in Outcome),
+    ],
+    ids=str,
+)
 def test_p6_a_mistake_has_its_outcome_and_the_rest_keeps_running(cluster, mistake, command):
     make_and_undo(cluster, mistake, command)
 

@@ -8,7 +8,7 @@ import shutil
 import threading
 
 import pytest
-from support.live.cluster import NEVER_S, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
+from support.live.cluster import NEVER_S, WAIT_TIMEOUT_S, Cluster, wait_for
 
 from raftctl.cli.install import rolling_restart, systemd_host
 from raftctl.cli.install.systemd_host import run_systemctl
@@ -47,7 +47,7 @@ class Services:
 
 @pytest.fixture
 def services(tmp_path, monkeypatch):
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 3) as cluster:
         for host in cluster.hosts:
             host.settings["serviceName"] = f"raft{host.port}"
             host.write_config()

@@ -13,7 +13,7 @@ import threading
 
 import pytest
 from support.keys import KEY_A, KEY_B, KEY_C, write_secret
-from support.live.cluster import SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, Host, free_ports, wait_for
+from support.live.cluster import WAIT_TIMEOUT_S, Cluster, Host, free_ports, wait_for
 from support.live.proxy import Proxy
 from support.live.reloading import send_sighup
 
@@ -52,7 +52,7 @@ def accepts(host, presented, trusted):
 
 
 def new_cluster(directory, count, key=KEY_A):
-    cluster = Cluster(directory, count, **SLOW_ELECTIONS)
+    cluster = Cluster(directory, count)
     for host in cluster.hosts if key else ():
         give_keys(host, key)
     return cluster
@@ -339,6 +339,7 @@ def assert_release_is_delivered(cluster):
     assert cluster.leader().request("state")["term"] > term
 
 
+@pytest.mark.smoke
 def test_p4_supervisor_sends_release_over_tls(cluster):
     assert_release_is_delivered(cluster)
 
@@ -382,7 +383,7 @@ def test_member_with_wrong_key_is_named_on_both_sides(cluster):
 
 
 def test_wrong_key_is_named_during_bootstrap_and_when_a_listed_host_joins(tmp_path):
-    with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2) as cluster:
         first, second = cluster.hosts
         give_keys(first, KEY_A)
         give_keys(second, KEY_B)

@@ -12,7 +12,7 @@ import sys
 import time
 
 import pytest
-from support.live.cluster import SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, free_ports
+from support.live.cluster import WAIT_TIMEOUT_S, Cluster, free_ports
 
 from raftctl.client import CommandClient
 from raftctl.cluster.hello import PEER, RAFT, VERSION, Hello
@@ -41,7 +41,7 @@ PAYLOADS = {
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("unauthenticated"), 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path_factory.mktemp("unauthenticated"), 3) as cluster:
         for host, port in zip(cluster.hosts, free_ports(3)):
             host.settings["command_port"] = port
             host.write_config()

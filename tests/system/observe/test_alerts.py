@@ -8,7 +8,7 @@ import shutil
 import subprocess
 
 import pytest
-from support.live.cluster import SLOW_ELECTIONS, wait_for
+from support.live.cluster import wait_for
 from support.live.hanging_disks import PatchedDisks
 from support.live.small_disks import small_disks
 from support.live.web import fetch, web_cluster
@@ -111,7 +111,6 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
         web_cluster(
             tmp_path,
             3,
-            **SLOW_ELECTIONS,
             check={"run": failing_if_exists(check_fails), "interval": "100 ms"},
             events={"state": failing_if_exists(hook_fails)},
         ) as cluster,
@@ -156,7 +155,7 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
 
 
 def test_lost_leaders_fire_an_alert_but_transfers_do_not(tmp_path):
-    with web_cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+    with web_cluster(tmp_path, 3) as cluster:
         leader = cluster.start().leader()
         healthy = snapshot_when_healthy(cluster.hosts)
         for _ in range(6):
@@ -200,7 +199,7 @@ def test_nearly_full_store_fires_an_alert(tmp_path):
 
 
 def test_drained_standby_fires_an_alert(tmp_path):
-    with web_cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+    with web_cluster(tmp_path, 2) as cluster:
         leader = cluster.start().leader()
         (standby,) = (host for host in cluster.hosts if host is not leader)
         assert standby.raftctl("drain").returncode == 0
@@ -210,7 +209,7 @@ def test_drained_standby_fires_an_alert(tmp_path):
 
 
 def test_difference_between_hosts_fires_an_alert(tmp_path):
-    with web_cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+    with web_cluster(tmp_path, 2) as cluster:
         cluster.hosts[0].settings["storeLimit"] = "1 MiB"
         cluster.hosts[0].write_config()
         leader = cluster.start().leader()

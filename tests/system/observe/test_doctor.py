@@ -8,7 +8,7 @@ import signal
 import time
 
 import pytest
-from support.live.cluster import DOCTOR, SLOW_ELECTIONS, WITH_SITE, Cluster, node_of, wait_for
+from support.live.cluster import DOCTOR, WITH_SITE, Cluster, node_of, wait_for
 from support.live.proxy import Proxy
 
 from raftctl.server.doctor import HOST_CHECK_S
@@ -19,7 +19,7 @@ def cluster(tmp_path):
     script = tmp_path / "hook.sh"
     script.write_text("#!/bin/sh\n")
     script.chmod(0o755)
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS, events={"join": str(script)}) as created:
+    with Cluster(tmp_path, 3, events={"join": str(script)}) as created:
         created.start().leader()
         yield created
 
@@ -85,7 +85,7 @@ def test_a_longer_timeout_gives_slow_hosts_time_for_their_checks(tmp_path, monke
     (tmp_path / "sitecustomize.py").write_text(f"import sys, time\n{delay}\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setattr("support.live.cluster.PROGRAM", WITH_SITE)
-    with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2) as cluster:
         leader = cluster.start().leader()
         started = time.monotonic()
         _, checks, findings = run_doctor(leader)
@@ -94,7 +94,7 @@ def test_a_longer_timeout_gives_slow_hosts_time_for_their_checks(tmp_path, monke
 
 
 def test_doctor_finds_a_host_that_accepts_no_new_connections(tmp_path):
-    cluster = Cluster(tmp_path, 3, **SLOW_ELECTIONS)
+    cluster = Cluster(tmp_path, 3)
     first, second, _ = cluster.hosts
 
     def is_connected(host):

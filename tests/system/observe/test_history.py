@@ -6,14 +6,14 @@ import json
 import os
 
 import pytest
-from support.live.cluster import SLOW_ELECTIONS, Cluster, raftctl, wait_for
+from support.live.cluster import SHORT_ELECTIONS, Cluster, raftctl, wait_for
 
 from raftctl.util.clock import readable
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    with Cluster(tmp_path, 3) as created:
+    with Cluster(tmp_path, 3, **SHORT_ELECTIONS) as created:
         yield created
 
 
@@ -108,7 +108,7 @@ def agreed_cause(cluster, former):
 
 
 def test_all_hosts_give_the_same_cause_for_a_change_of_leader(tmp_path):
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 3) as cluster:
         leader = cluster.start().leader()
         assert leader.request("transfer")["ok"]
         assert agreed_cause(cluster, leader) == "transfer"
@@ -123,7 +123,7 @@ def test_all_hosts_give_the_same_cause_for_a_change_of_leader(tmp_path):
 
 def test_status_and_history_give_the_time_of_the_cause_and_the_length_of_the_outage(tmp_path):
     hooks = {"leader": "/bin/true", "follower": "/bin/true"}
-    with Cluster(tmp_path, 3, events=hooks, **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 3, events=hooks) as cluster:
         host = cluster.start().leader()
         wait_for(lambda: host.request("status")["resources"]["state"] == "running", "the resources")
         assert host.request("transfer")["ok"]

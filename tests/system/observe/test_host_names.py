@@ -1,6 +1,6 @@
 """A host has one name in all output for people: the one in the NAME column of `status`."""
 
-from support.live.cluster import DOCTOR, Cluster, wait_for
+from support.live.cluster import DOCTOR, SHORT_ELECTIONS, Cluster, wait_for
 
 from raftctl.util.addresses import parse
 
@@ -8,7 +8,7 @@ NAMES = ("north", "south", "west")
 
 
 def test_commands_and_the_log_call_each_host_by_its_name(tmp_path):
-    with Cluster(tmp_path, 3) as cluster:
+    with Cluster(tmp_path, 3, **SHORT_ELECTIONS) as cluster:
         for host, name in zip(cluster.hosts, NAMES):
             host.settings = {**host.settings, "name": name}
             host.write_config()

@@ -10,7 +10,7 @@ import pytest
 from support.fakes.systemctl import FakeSystemctl
 from support.keys import KEY_A, KEY_B, write_secret
 from support.live import cluster as support_cluster
-from support.live.cluster import DOCTOR, SLOW_ELECTIONS, WITH_SITE, Cluster, wait_for
+from support.live.cluster import DOCTOR, WITH_SITE, Cluster, wait_for
 
 # Gives each host its own /site, in the directory $SITE.
 SITECUSTOMIZE = """
@@ -32,7 +32,7 @@ def cluster(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setattr(support_cluster, "PROGRAM", WITH_SITE)
     settings = {"secretFile": "secret", "same": ["/site/etc", "!*.bak"], "services": "web.service"}
-    with Cluster(tmp_path, 2, **SLOW_ELECTIONS, **settings) as made:
+    with Cluster(tmp_path, 2, **settings) as made:
         for host in made.hosts:
             directory = Path(host.directory)
             write_secret(directory / "secret")
@@ -41,11 +41,9 @@ def cluster(tmp_path, monkeypatch):
             (host.etc / "web.conf").write_text("password one")
             (host.etc / "web.conf.bak").write_text(host.address)
             host.systemd = FakeSystemctl(directory / "bin")
-            host._inside += [
-                "env",
-                f"SITE={directory}",
-                f"PATH={host.systemd.directory}:{os.environ['PATH']}",
-            ]
+            host.environment.update(
+                SITE=str(directory), PATH=f"{host.systemd.directory}:{os.environ['PATH']}"
+            )
         made.start().leader()
         wait_for(lambda: has_compared(made.hosts[0]), "both hosts have read their files")
         wait_for(lambda: not any(host.problem_codes() for host in made.hosts), "the unit has started")

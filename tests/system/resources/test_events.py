@@ -7,7 +7,7 @@ import os
 import signal
 
 import pytest
-from support.live.cluster import Cluster, Host, free_ports, has_exited, raftctl, wait_for
+from support.live.cluster import SHORT_ELECTIONS, Cluster, Host, free_ports, has_exited, raftctl, wait_for
 from support.live.supervised import start_supervisor  # noqa: F401 (a fixture)
 
 from raftctl.failover.notify.event_names import EVENTS
@@ -67,7 +67,7 @@ def assert_states_are_continuous(log):
 
 
 def test_p5_every_event_runs_its_hook_on_each_affected_host(tmp_path, hook):
-    with Cluster(tmp_path, 3, events=dict.fromkeys(EVENTS, hook)).start() as cluster:
+    with Cluster(tmp_path, 3, events=dict.fromkeys(EVENTS, hook), **SHORT_ELECTIONS).start() as cluster:
         leader = cluster.leader()
         logs = {host: EventLog(host) for host in cluster.hosts}
         for host in cluster.hosts:

@@ -15,7 +15,7 @@ import time
 import pytest
 from support.live import locking_application
 from support.live.application_cluster import HookCluster
-from support.live.cluster import NEVER_S, has_exited, raftctl, wait_for
+from support.live.cluster import NEVER_S, SHORT_ELECTIONS, has_exited, raftctl, wait_for
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def wait_started(world):
 
 
 def test_p6_application_stops_first_and_fails_over_without_the_takeover_delay(applications):
-    with applications((1.0, 1.0, 1.0)) as world:
+    with applications((1.0, 1.0, 1.0), **SHORT_ELECTIONS) as world:
         fail_over_from_a_killed_node(world)
         fail_over_from_a_frozen_node(world)
         fail_over_and_restart_a_hung_node(world)
@@ -43,16 +43,16 @@ def fail_over_from_a_killed_node(world):
     """The supervisor reports the stop, so the successor skips the takeover delay."""
     first = world.wait_healthy()
     first.kill_node()
-    second = world.assert_fails_over(first, 10)
+    second = world.assert_fails_over(first)
     second.kill_node()
-    world.assert_fails_over(second, 10)
+    world.assert_fails_over(second)
 
 
 def freeze_until_failover(world, host, node):
     """Check the cause of the stop, because killing the hung node would lead to a failover too."""
     before = len(host.log_text())
     os.kill(node, signal.SIGSTOP)
-    world.assert_fails_over(host, 10)
+    world.assert_fails_over(host)
     causes = wait_for(
         lambda: re.findall(r"resources: stopping \((.*)\)", host.log_text()[before:]), "the stop is logged"
     )
@@ -82,7 +82,7 @@ def fail_over_and_restart_a_hung_node(world):
 def switch_over_on_shutdown(world):
     first = world.wait_healthy()
     assert first.stop() == 0
-    world.assert_fails_over(first, 10)
+    world.assert_fails_over(first)
     first.start()
 
 
@@ -93,7 +93,7 @@ def switch_over_to_a_preempting_host(world):
     preferred.settings.update({"priority": 200, "preempt": True, "preempt delay": "1 s"})
     preferred.write_config()
     preferred.start()
-    assert world.assert_fails_over(first, 5) is preferred
+    assert world.assert_fails_over(first) is preferred
     world.wait_for_leader(preferred)
     wait_for(
         lambda: (preferred.request("status").get("leaderChange") or {}).get("code") == "preempted",
@@ -137,7 +137,7 @@ def wait_across_two_leader_changes(world):
 
 def test_p6_successor_waits_out_the_delay_if_the_old_supervisor_is_dead(applications):
     """Without a supervisor, nothing stops the application; P6 then guarantees only the delay."""
-    with applications((0.0, 0.0, 0.0), delays=("5 s",) * 3) as world:
+    with applications((0.0, 0.0, 0.0), delays=("5 s",) * 3, **SHORT_ELECTIONS) as world:
         first = world.wait_running()
         started = time.monotonic()
         first.kill()
@@ -180,13 +180,12 @@ def test_p6_restarted_host_stops_its_leftover_application_first(applications):
 
         wait_for(runs_again, "the application has restarted")
         world.assert_exclusive(2)
-        assert world.gap_s() < 10
         assert host.stop() == 0
         assert not os.path.exists(journal)
 
 
 def test_p6_operator_commands_stop_the_application_first_or_leave_it_running(applications):
-    with applications((1.0, 1.0, 1.0)) as world:
+    with applications((1.0, 1.0, 1.0), **SHORT_ELECTIONS) as world:
         reject_a_transfer_to_a_stopped_host(world)
         switch_over_on_transfer(world)
         switch_over_on_drain(world)
@@ -213,13 +212,13 @@ def switch_over_on_transfer(world):
     assert (result.returncode, result.stderr) == (0, b""), world.lines()
     assert world.running() == target.port
     assert target.state() == "LEADER"
-    world.assert_fails_over(first, 5)
+    world.assert_fails_over(first)
 
 
 def switch_over_on_drain(world):
     first = world.wait_healthy()
     assert raftctl("-c", first.config, "drain").returncode == 0
-    second = world.assert_fails_over(first, 5)
+    second = world.assert_fails_over(first)
     assert first.request("state")["drained"]
     assert first.stop() == 0
     first.start()
@@ -232,7 +231,7 @@ def switch_over_on_drain(world):
     assert not first.request("state")["drained"]
     assert world.running() == second.port
     assert raftctl("-c", third.config, "drain", second.address).returncode == 0
-    world.assert_fails_over(second, 5)
+    world.assert_fails_over(second)
     assert second.request("state")["drained"]
     assert second.request("undrain")["ok"]
 
@@ -241,7 +240,7 @@ def switch_over_on_leave(world):
     first = world.wait_healthy()
     result = raftctl("-c", first.config, "leave", "--timeout", "40")
     assert (result.returncode, result.stderr) == (0, b"")
-    world.assert_fails_over(first, 5)
+    world.assert_fails_over(first)
     assert first.stop() == 0
 
 
@@ -290,7 +289,7 @@ def test_p6_frozen_host_is_fenced_before_the_application_starts_elsewhere(applic
     script.write_text(FENCE.format(directory=tmp_path))
     script.chmod(0o755)
     fence = {"run": str(script), "required": True}
-    with applications((0.0, 0.0, 0.0), delays=("1 s",) * 3, fence=fence) as world:
+    with applications((0.0, 0.0, 0.0), delays=("1 s",) * 3, fence=fence, **SHORT_ELECTIONS) as world:
         first = wait_started(world)
         with frozen_host(world, first) as frozen:
             assert_takeover_is_blocked(world, first)
@@ -304,7 +303,7 @@ def test_p6_successor_waits_for_the_result_of_an_optional_fence(applications, tm
     script = tmp_path / "off.sh"
     script.write_text(f"#!/bin/sh\nsleep 2\nkill -9 $(cat {tmp_path}/power)\nexit {status}\n")
     script.chmod(0o755)
-    with applications((0.0, 0.0, 0.0), delays=("1 s",) * 3) as world:
+    with applications((0.0, 0.0, 0.0), delays=("1 s",) * 3, **SHORT_ELECTIONS) as world:
         first = wait_started(world)
         for host in world.cluster.hosts:
             host.settings["fence"] = {"run": str(script), "timeout": f"{NEVER_S} s"}

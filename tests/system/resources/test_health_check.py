@@ -76,7 +76,7 @@ def test_p6_host_whose_check_fails_or_hangs_does_not_lead(tmp_path, monkeypatch)
 def switch_over_without_failback(world):
     first = world.wait_healthy()
     world.inject(first, "fails")
-    second = world.assert_fails_over(first, 10)  # well under the takeover delay
+    second = world.assert_fails_over(first)
     state = wait_for(lambda: first.state() == "FOLLOWER" and first.request("state"), "it follows")
     assert f"web{first.port}.sh exited with status 7" in state["reason"]
     assert state["check"]["state"] == "failing" and state["check"]["lastLine"] == "no route"
@@ -101,7 +101,7 @@ def keep_resources_until_a_healthy_host_exists(world):
     wait_for(lambda: b'"monitor"' in raftctl("-c", other.config, "status").stdout, "the hint in status")
     assert world.running() == leader.port and leader.state() == "LEADER"
     world.heal(healed)
-    assert world.assert_fails_over(leader, 10) is healed
+    assert world.assert_fails_over(leader) is healed
     world.wait_for_leader(healed)
     for host in (leader, other):
         world.heal(host)
@@ -110,7 +110,7 @@ def keep_resources_until_a_healthy_host_exists(world):
 def treat_a_hung_check_as_failed(world):
     first = world.wait_healthy()
     world.inject(first, "hangs")
-    world.assert_fails_over(first, 10)
+    world.assert_fails_over(first)
     world.wait_for_verdict(first, "failing")
     assert "timed out after 5 s" in first.request("state")["check"]["cause"]
 
@@ -129,7 +129,7 @@ def test_every_host_reports_failovers_that_the_check_keeps_causing(tmp_path):
             leader = world.wait_healthy()
             wait_for(lambda: codes() == [[]] * 3, "no host reports a problem")
             world.inject(leader, "fails")
-            world.assert_fails_over(leader, 10)
+            world.assert_fails_over(leader)
             world.heal(leader)
         wait_for(lambda: codes() == [["check_flapping"]] * 3, "every host reports the flapping")
         result = raftctl("-c", leader.config, "status", "--check")
@@ -148,7 +148,7 @@ def test_failing_monitor_moves_the_resources_and_reload_clears_the_failure(tmp_p
     with world:
         first = world.wait_healthy()
         world.inject(first, "fails")
-        world.assert_fails_over(first, 10)
+        world.assert_fails_over(first)
         wait_for(lambda: f"{first.address} unhealthy monitor failed" in events.read_text(), "the event")
         first.supervisor.send_signal(signal.SIGHUP)
         wait_for(lambda: f"{first.address} healthy" in events.read_text(), "the healthy event")
@@ -169,4 +169,4 @@ def test_optional_check_prefers_a_healthy_host_but_excludes_none(tmp_path):
         world.wait_for_leader(first)
         healed = next(host for host in world.cluster.hosts if host is not first)
         world.heal(healed)
-        assert world.assert_fails_over(first, 10) is healed
+        assert world.assert_fails_over(first) is healed

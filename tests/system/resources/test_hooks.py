@@ -13,7 +13,6 @@ from support.live.cluster import (
     DOCTOR,
     LEADER_HOOK_FINISHED,
     PROGRAM,
-    SLOW_ELECTIONS,
     Cluster,
     free_ports,
     wait_for,
@@ -113,7 +112,7 @@ def test_p6_a_follower_hook_that_fails_on_a_standby_still_blocks_when_it_times_o
     hangs = tmp_path / "hangs"
     script = write_hook(tmp_path, "follower", f"test -e {hangs} && sleep 600")
     events = {"leader": "/bin/true", "follower": {"run": script, "timeout": "3 s"}}
-    with Cluster(tmp_path, 3, events=events, **SLOW_ELECTIONS).start() as cluster:
+    with Cluster(tmp_path, 3, events=events).start() as cluster:
         host = cluster.leader()
         host.wait_for_log(LEADER_HOOK_FINISHED)
 
@@ -140,6 +139,7 @@ def leader_status(port):
         return error.code
 
 
+@pytest.mark.smoke
 def test_p5_failed_leader_hook_causes_failover_and_status_shows_why(tmp_path):
     works = tmp_path / "works on"
     script = write_hook(

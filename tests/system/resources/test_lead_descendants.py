@@ -10,7 +10,15 @@ import subprocess
 
 import pytest
 from support.after_stop import after_stop
-from support.live.cluster import PROGRAM, WAIT_TIMEOUT_S, Cluster, freeze, has_exited, wait_for
+from support.live.cluster import (
+    PROGRAM,
+    SHORT_ELECTIONS,
+    WAIT_TIMEOUT_S,
+    Cluster,
+    freeze,
+    has_exited,
+    wait_for,
+)
 from support.live.escaping_programs import Daemon
 
 from raftctl.util import process_groups
@@ -55,7 +63,7 @@ class World:
 
 @pytest.fixture
 def world(tmp_path):
-    with Cluster(tmp_path, 1, takeoverDelay="3 s") as cluster:
+    with Cluster(tmp_path, 1, takeoverDelay="3 s", **SHORT_ELECTIONS) as cluster:
         made = World(cluster.start().leader(), tmp_path)
         yield made
         made.daemon.close()
@@ -89,9 +97,15 @@ def test_p6_graceful_stop_waits_for_the_daemon_without_lead(world):
 
 @pytest.mark.parametrize("manner", ["ignore", "hop"])
 def test_p6_lost_lease_kills_the_daemon(world, manner):
+    """A killed node would be back with a new lease before the deadline."""
     world.start(manner)
-    world.host.kill_node()
-    assert world.lead.wait(WAIT_TIMEOUT_S) == INTERRUPTED_BY_CLUSTER
+    node = world.host.node_pid
+    freeze(node)
+    try:
+        assert world.lead.wait(WAIT_TIMEOUT_S) == INTERRUPTED_BY_CLUSTER
+    finally:
+        with contextlib.suppress(ProcessLookupError):  # its supervisor may have killed it by now
+            os.kill(node, signal.SIGCONT)
     assert not world.daemon.is_running()
 
 

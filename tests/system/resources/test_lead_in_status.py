@@ -8,7 +8,7 @@ import signal
 
 from support.live import locking_application
 from support.live.application_cluster import LeadCluster
-from support.live.cluster import SLOW_ELECTIONS, raftctl, wait_for
+from support.live.cluster import raftctl, wait_for
 
 
 def output_of(host, *command):
@@ -71,7 +71,7 @@ def test_status_and_history_show_the_lead_commands(tmp_path):
 
 
 def test_history_records_a_command_stopped_by_a_graceful_shutdown(tmp_path):
-    with LeadCluster(tmp_path, (0.5,), **SLOW_ELECTIONS) as world:
+    with LeadCluster(tmp_path, (0.5,)) as world:
         (host,) = world.cluster.hosts
         world.wait_running()
         assert host.stop() == 0

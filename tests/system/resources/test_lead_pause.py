@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 from support.live.application_cluster import LeadCluster
-from support.live.cluster import has_exited, wait_for
+from support.live.cluster import SHORT_ELECTIONS, has_exited, wait_for
 
 from raftctl.observe.leaderships import read_time
 
 
 @pytest.fixture
 def world(tmp_path):
-    with LeadCluster(tmp_path) as cluster:
+    with LeadCluster(tmp_path, **SHORT_ELECTIONS) as cluster:
         yield cluster
 
 
@@ -71,7 +71,7 @@ def test_p6_command_survives_daemon_restarts_during_a_pause_and_keeps_running_af
     assert first.raftctl("resume").returncode == 0
     assert world.lines() == before and world.pid(first) == pid
     first.kill_node()
-    world.assert_fails_over(first, 10)
+    world.assert_fails_over(first)
 
 
 def test_p6_command_orphaned_during_a_pause_is_stopped_before_the_next_starts(world):
@@ -102,4 +102,4 @@ def test_p6_command_survives_daemon_restarts_during_a_pause_alongside_hooks(tmp_
         assert first.raftctl("resume").returncode == 0
         assert (world.lines(), world.ran.read_text()) == before and world.pid(first) == pid
         first.kill_node()
-        world.assert_fails_over(first, 10)
+        world.assert_fails_over(first)

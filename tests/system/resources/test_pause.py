@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import pytest
 from support.live.application_cluster import HookCluster
-from support.live.cluster import wait_for
+from support.live.cluster import SHORT_ELECTIONS, wait_for
 
 
 @pytest.fixture
 def world(tmp_path):
-    with HookCluster(tmp_path) as world:
+    with HookCluster(tmp_path, **SHORT_ELECTIONS) as world:
         yield world
 
 
+@pytest.mark.smoke
 def test_p6_restarts_during_pause_leave_resources_untouched(world):
     first = world.wait_healthy()
     assert first.raftctl("pause").returncode == 0
@@ -31,7 +32,7 @@ def test_p6_restarts_during_pause_leave_resources_untouched(world):
     assert first.raftctl("resume").returncode == 0
     assert world.lines() == before, "resuming restarts nothing"
     first.kill_node()
-    world.assert_fails_over(first, 10)
+    world.assert_fails_over(first)
 
 
 def test_p6_resume_is_refused_while_active_host_is_unreachable(world):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from support.live import locking_application
 from support.live.application_cluster import HookCluster
-from support.live.cluster import wait_for
+from support.live.cluster import SHORT_ELECTIONS, wait_for
 
 
 @pytest.fixture
 def world(tmp_path):
-    with HookCluster(tmp_path) as world:
+    with HookCluster(tmp_path, **SHORT_ELECTIONS) as world:
         yield world
 
 
@@ -46,7 +46,7 @@ def test_p6_pause_is_visible_everywhere_blocks_moves_and_defers_drain(world):
     assert "the drain takes effect after raftctl resume" in run(third, "drain", first.address)[1]
     assert world.lines() == before and first.state() == "LEADER"
     assert run(third, "resume") == (0, "resumed\n")
-    world.assert_fails_over(first, 10)
+    world.assert_fails_over(first)
     wait_for(
         lambda: [event for event, _ in events(second)] == ["paused", "resumed"],
         lambda: f"both events are in the history: {events(second)}",

@@ -8,8 +8,9 @@ import signal
 import time
 from pathlib import Path
 
+import pytest
 from support.fakes.systemctl import FakeSystemctl
-from support.live.cluster import DOCTOR, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
+from support.live.cluster import DOCTOR, WAIT_TIMEOUT_S, Cluster, wait_for
 from support.live.reloading import reload
 
 UNITS = ("mount.mount", "web.service")
@@ -18,7 +19,7 @@ UNITS = ("mount.mount", "web.service")
 def start(cluster):
     for host in cluster.hosts:
         host.systemd = FakeSystemctl(Path(host.directory) / "bin")
-        host._inside = ["env", f"PATH={host.systemd.directory}:{os.environ['PATH']}"]
+        host.environment["PATH"] = f"{host.systemd.directory}:{os.environ['PATH']}"
     cluster.start()
 
 
@@ -70,7 +71,7 @@ def test_p5_a_failed_start_is_reported_across_a_restart_until_it_succeeds_or_is_
         (other.systemd.directory / "units/fails-db.service").unlink()
         return problem
 
-    with Cluster(tmp_path, 2, services="db.service", **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2, services="db.service") as cluster:
         start(cluster)
         leader = cluster.leader()
         (other,) = (host for host in cluster.hosts if host is not leader)
@@ -100,6 +101,7 @@ def test_p5_a_failed_start_is_reported_across_a_restart_until_it_succeeds_or_is_
         wait_for(lambda: not reports(), other.log_text)
 
 
+@pytest.mark.smoke
 def test_p6_units_are_active_only_on_the_leader(tmp_path):
     """Across a switchover, a crash that systemd does not restart, and the death of every process."""
     with Cluster(tmp_path, 3, services=list(UNITS)) as cluster:
@@ -143,7 +145,7 @@ def test_p6_units_are_active_only_on_the_leader(tmp_path):
 
 
 def test_every_host_says_what_is_down_until_a_broken_replacement_is_undone(tmp_path):
-    with Cluster(tmp_path, 2, services="web.service", **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2, services="web.service") as cluster:
         start(cluster)
         leader = cluster.leader()
         wait_for(lambda: leader.request("status")["resources"]["state"] == "running", leader.log_text)
@@ -207,7 +209,7 @@ def test_doctor_names_every_init_script(tmp_path):
 
 
 def test_p6_removing_a_unit_and_adding_it_again_does_not_forgive_its_failed_stop(tmp_path):
-    with Cluster(tmp_path, 2, services=["db.service", "web.service"], **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2, services=["db.service", "web.service"]) as cluster:
         start(cluster)
         leader = cluster.leader()
         (standby,) = [host for host in cluster.hosts if host is not leader]
@@ -235,7 +237,7 @@ def test_p6_removing_a_unit_and_adding_it_again_does_not_forgive_its_failed_stop
 
 
 def test_a_job_that_waited_for_a_failover_starts_after_the_units(tmp_path):
-    with Cluster(tmp_path, 2, services="db.service", **SLOW_ELECTIONS) as cluster:
+    with Cluster(tmp_path, 2, services="db.service") as cluster:
         start(cluster)
         leader = cluster.leader()
         (standby,) = [host for host in cluster.hosts if host is not leader]

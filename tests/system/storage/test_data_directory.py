@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.live.cluster import (
     PROGRAM,
+    SHORT_ELECTIONS,
     UNPRIVILEGED,
     WAIT_TIMEOUT_S,
     Cluster,
@@ -139,7 +140,7 @@ def test_startup_logs_the_size_of_a_truncated_torn_tail(tmp_path):
 
 
 def test_p7_deleted_instance_files_are_restored_before_the_next_start(tmp_path):
-    with Cluster(tmp_path, 3) as cluster:
+    with Cluster(tmp_path, 3, **SHORT_ELECTIONS) as cluster:
         leader = cluster.start().leader()
         assert leader.raftctl("put", "k", "v").returncode == 0
         names = [os.path.join(host.directory, "data", "instance") for host in cluster.hosts]

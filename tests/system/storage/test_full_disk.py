@@ -7,7 +7,7 @@ import os
 import signal
 
 import pytest
-from support.live.cluster import SLOW_ELECTIONS, Cluster, Host, wait_for
+from support.live.cluster import Cluster, Host, wait_for
 from support.live.small_disks import filler, small_disks
 
 VALUE = "x" * 200_000
@@ -49,7 +49,7 @@ def check_values(host: Host, upto: int):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting small file systems needs root")
 def test_p3_full_disks_reject_writes_still_elect_and_recover_when_space_is_freed(tmp_path):
-    cluster = Cluster(tmp_path, 3, **SLOW_ELECTIONS)
+    cluster = Cluster(tmp_path, 3)
     with small_disks(cluster.hosts), cluster:
         leader = cluster.start().leader()
         count, error = put_until_refused(leader, 0)
@@ -79,7 +79,7 @@ def test_p3_full_disks_reject_writes_still_elect_and_recover_when_space_is_freed
         )
         for host in cluster.hosts:
             assert host.stop() == 0
-        cluster.restore_election_timeouts()
+        cluster.shorten_elections()
         cluster.start()
         check_values(cluster.leader(), count + 2)
 

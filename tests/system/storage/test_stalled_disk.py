@@ -2,7 +2,7 @@
 
 import pytest
 from support.live import cluster
-from support.live.cluster import SLOW_ELECTIONS, Cluster, wait_for
+from support.live.cluster import Cluster, wait_for
 
 # A sitecustomize module. The sync of a lock file fails or hangs while a file of that name is beside it.
 FAULTY_DISK = f"""
@@ -30,7 +30,7 @@ def test_stalled_disks_are_a_warning_on_every_host_and_move_nothing(tmp_path, mo
     (tmp_path / "sitecustomize.py").write_text(FAULTY_DISK)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setattr(cluster, "PROGRAM", cluster.WITH_SITE)
-    with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as hosts:
+    with Cluster(tmp_path, 2) as hosts:
         leader = hosts.start().leader()
         term = leader.request("state")["term"]
         for host in hosts.hosts:

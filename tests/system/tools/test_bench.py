@@ -139,7 +139,8 @@ def measure(options, directory):
     child = subprocess.Popen(["sleep", "600"], start_new_session=True)
     print(json.dumps([directory, child.pid, os.getpid()]), flush=True)
     if sys.argv[2] == "wait":
-        time.sleep(600)
+        for _ in range(6000):  # a signal just before one long sleep would not end it
+            time.sleep(0.1)
     return {"figure": 1}
 
 sys.exit(common.main("try", "a try", measure, str, ["--json"]))
@@ -330,6 +331,7 @@ def _report(name, *options, **environment):
     return json.loads(done.stdout)
 
 
+@pytest.mark.long
 def test_peers_reports_missing_systems_and_compares_checkouts_with_a_secret(tmp_path):
     # The cache is empty, and a short run downloads nothing.
     other = str(BENCH.parents[1])
@@ -362,6 +364,7 @@ def test_against_rejects_a_directory_without_raftctl():
     assert done.returncode == 2 and "there is no raftctl.py in /" in done.stderr
 
 
+@pytest.mark.long
 def test_cached_systems_have_ratios():
     downloads = importlib.import_module("downloads")
     try:
@@ -381,6 +384,7 @@ def test_cached_systems_have_ratios():
         assert set(row["ratios"]) == others
 
 
+@pytest.mark.long
 def test_idle_compares_nodes_with_a_check_and_without(tmp_path):
     report = _report("idle", XDG_CACHE_HOME=str(tmp_path))
     assert {(row["system"], row["role"]) for row in report["rows"]} == {
@@ -389,12 +393,14 @@ def test_idle_compares_nodes_with_a_check_and_without(tmp_path):
     assert report["missing"] and report["elections"] == 0
 
 
+@pytest.mark.long
 def test_store_has_a_figure_in_each_row():
     rows = _report("store")["versions"]["this"]
     assert all(value > 0 for value in rows.values())
     assert rows["2 waiters for a lock: log entries"] == 4
 
 
+@pytest.mark.long
 def test_growth_has_a_row_for_each_size():
     rows = _report("growth")["rows"]
     grown = [(row["nodes"], row["value_bytes"], row["keys"]) for row in rows]
@@ -414,6 +420,7 @@ def test_unavailable_etcd_raises_missing(monkeypatch, tmp_path, fetched, why):
         downloads.etcd("etcd 3.4", fetch=fetched)
 
 
+@pytest.mark.long
 def test_startup_reports_missing_etcdctl(tmp_path):
     report = _report("startup", XDG_CACHE_HOME=str(tmp_path))
     assert "etcdctl is not in" in report["missing"]

@@ -6,11 +6,13 @@ import os
 import subprocess
 import sys
 
+import pytest
 from support.paths import TOP
 
 ROUNDS = str(TOP / "tests" / "rounds")
 
 
+@pytest.mark.long
 def test_p6_one_application_at_a_time_in_a_few_rounds(tmp_path):
     found = subprocess.run(
         [

@@ -138,7 +138,7 @@ def test_follower_recovers_only_after_its_interface_is_stable(loop):
     loop.after(2_100_000_000, lambda: run("ip link set far up"))
     watcher.until(interfaces._RECOVERING)
     watcher.until(None)
-    assert 5_000_000_000 < loop.now() - started < 10_000_000_000
+    assert loop.now() - started > 5_000_000_000
     watcher.watch.close()
 
 

@@ -12,7 +12,7 @@ import time
 
 import pytest
 from support.live import namespaces
-from support.live.cluster import Cluster, processes, wait_for
+from support.live.cluster import SHORT_ELECTIONS, Cluster, processes, wait_for
 from support.live.namespaces import Network, run
 from support.live.vip_client import assigned, cache_stale_mac, wait_until_announced
 
@@ -69,13 +69,14 @@ def add_second_interfaces(network):
             run(" ".join([*network.inside(number), "ip", line]))
 
 
+@pytest.mark.smoke
 def test_p6_vip_follows_leader_and_is_never_on_two_hosts(tmp_path):
     reason = namespaces.unavailable_reason()
     if reason:
         pytest.skip(reason)
     with (
         Network(3) as network,
-        Cluster(tmp_path, 3, network, vip=VIP) as cluster,
+        Cluster(tmp_path, 3, network, vip=VIP, **SHORT_ELECTIONS) as cluster,
         Monitor(network) as monitor,
     ):
         add_second_interfaces(network)

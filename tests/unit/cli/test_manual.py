@@ -191,6 +191,7 @@ def test_the_topic_that_a_warning_names_covers_its_subject(capfd, topic, subject
     assert [subject for subject in subjects if subject not in text] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [path.name for path in sorted(TOP.glob("units/recipes/*"))])
 def test_a_recipe_has_one_topic_which_repeats_none_of_its_files(capfd, name):
     (title,) = (title for title, source in manual.topics().items() if f"raftctl recipe {name} " in source)

@@ -120,6 +120,7 @@ def test_python_without_tls_gets_one_line(tmp_path, sabotage):
     assert "cannot use TLS" in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["check-config", "start"])
 @pytest.mark.parametrize("policy", ["MaxProtocol = TLSv1.2", "SignatureAlgorithms = ECDSA+SHA384"])
 def test_crypto_policy_is_not_blamed_on_the_secret(tmp_path, policy, command):

@@ -196,7 +196,7 @@ def test_p6_nothing_starts_until_the_record_covers_the_hook(configure):
 
 
 def test_a_node_that_knows_no_runs_cannot_hold_up_the_start(configure):
-    """The node of 1.6.19, which a rollback can start under this supervisor, would never extend the record."""
+    """Such a node would never extend the record."""
     host = start(configure(timeout="20 s"), None)
     host.lead()
     assert host.take() == ["start hooks"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 
 import pytest
 from scenarios.parse import BadScript
@@ -10,9 +11,17 @@ from simulation.stories import DIRECTORY, run_text
 
 FILES = sorted(DIRECTORY.glob("*.txt"))
 
+# A story costs as much as it waits. The README's command runs those that wait at most this long in all.
+SHORT_S = 20
+
+
+def case(path):
+    waited_s = sum(map(float, re.findall(r"(?m)^wait ([\d.]+) s", path.read_text(encoding="utf-8"))))
+    return pytest.param(path, id=path.stem, marks=[pytest.mark.smoke] * (waited_s <= SHORT_S))
+
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", FILES, ids=[path.stem for path in FILES])
+@pytest.mark.parametrize("path", [case(path) for path in FILES])
 def test_p5_p6_the_cluster_does_what_the_story_says(path):
     expected = path.read_text(encoding="utf-8")
     assert expected.startswith("# "), "a story must start with a comment that explains its purpose"

@@ -96,22 +96,25 @@ def test_address_can_be_added_before_the_peer_server_starts(monkeypatch):
 
 
 def test_client_timeout_covers_all_addresses_of_a_name(monkeypatch):
-    with contextlib.ExitStack() as stack:
-        port = 0
-        ips = [f"127.0.0.{number}" for number in (2, 3, 4)]
-        for ip in ips:
-            port = fill_backlog(stack, ip, port)
-        monkeypatch.setattr(
-            socket,
-            "getaddrinfo",
-            lambda host, *_, **__: [
-                (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in ips if host in ("h", ip)
-            ],
-        )
-        start_s = time.monotonic()
-        with CommandClient([("tcp", "h", port)], timeout_s=0.5) as client, pytest.raises(Unreachable):
-            client.request({"action": "state"})
-        assert time.monotonic() - start_s < 1
+    ips = [f"127.0.0.{number}" for number in (2, 3, 4)]
+    timeouts_s = []
+
+    def hang(sockaddr, timeout):
+        timeouts_s.append(timeout)
+        time.sleep(timeout)
+        raise socket.timeout
+
+    monkeypatch.setattr(socket, "create_connection", hang)
+    monkeypatch.setattr(
+        socket,
+        "getaddrinfo",
+        lambda host, *_, **__: [
+            (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, 8089)) for ip in ips if host in ("h", ip)
+        ],
+    )
+    with CommandClient([("tcp", "h", 8089)], timeout_s=0.5) as client, pytest.raises(Unreachable):
+        client.request({"action": "state"})
+    assert 0 < sum(timeouts_s) < 0.6
 
 
 def test_client_keeps_the_interface_of_a_link_local_address(monkeypatch):

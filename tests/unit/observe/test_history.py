@@ -392,21 +392,22 @@ def test_hung_disk_does_not_block_and_dropped_entries_are_counted(tmp_path, monk
     history = History(str(tmp_path / "history"), str)
     proceed = threading.Event()
     is_writing = threading.Event()
+    has_written = threading.Event()
     append = history_module.append_entries
 
     def hang(path, entries):
         is_writing.set()
-        assert proceed.wait(TIMEOUT_S)
+        proceed.wait(TIMEOUT_S)
+        has_written.set()
         append(path, entries)
 
     monkeypatch.setattr(history_module, "append_entries", hang)
     history.start()
     history.record(HistoryEvent.REQUESTED, "0")
     assert is_writing.wait(TIMEOUT_S)
-    start_s = time.monotonic()
     for number in range(1, 10):
         history.record(HistoryEvent.REQUESTED, str(number))
-    assert time.monotonic() - start_s < 1
+    assert not has_written.is_set()
     assert not history.flush(0.01)
     proceed.set()
     assert history.flush(TIMEOUT_S)

@@ -313,6 +313,7 @@ def run_in_browser(tmp_path, template, pages, *options):
     return json.loads(re.search(r"<body>(\[\[.*\]\])</body>", done.stdout).group(1))
 
 
+@pytest.mark.slow
 def test_pages_fit_phone_desktop_and_wall_screens_in_a_browser(tmp_path):
     pages = {name: render(scene).decode("utf-8") for name, scene in SCENES.items()}
     found = run_in_browser(tmp_path, _FRAMES, pages)
@@ -343,6 +344,7 @@ for (const page of pages) {
 </script>"""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [(), ("--force-prefers-reduced-motion",)], ids=["default", "reduced motion"]
 )

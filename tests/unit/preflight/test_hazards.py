@@ -363,6 +363,7 @@ def expect_refusal(host, loaded, is_refused, text, **options):
 RECIPE = {"monitor": "true", "takeover delay": "20 s"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "keys", "is_refused"),
     [

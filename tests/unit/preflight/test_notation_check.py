@@ -86,6 +86,7 @@ OCTAL = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keys", "cause"), MISREAD)
 def test_file_loads_but_check_config_and_an_edit_are_refused(configure, capfd, keys, cause):
     clean = configure({})

@@ -80,6 +80,7 @@ STARTS = {"check-config", "svcrestart", "apply"}
 
 
 # The commands that refuse a file are those that did in release 1.1.0.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "text", "refusing", "stops_reload"),
     [
@@ -259,6 +260,7 @@ def test_an_alias_that_a_package_ships_is_accepted(world, monkeypatch, is_also_e
     assert world.install() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "keys", "warns"),
     [
@@ -301,6 +303,7 @@ def report_mariadb(monkeypatch, pulls_in=(), active=()):
         monkeypatch.setattr(module, "query", lambda units: {unit: status(unit) for unit in units})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("earlier", "pulls_in"),
     [
@@ -334,6 +337,7 @@ def test_a_late_socket_stops_only_its_addition(world, capfd, monkeypatch, earlie
     check_reload(configure(world, services=["mariadb.socket", *earlier]), after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("services", "pulls_in"),
     [
@@ -414,6 +418,7 @@ def test_a_public_directory_is_found_behind_a_link_and_above_a_missing_file(publ
         assert find_public_directory(f"/proc/self/fd/{file.fileno()}") == str(public)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "key, value",
     [

@@ -68,6 +68,7 @@ def test_a_unit_that_hides_the_failure_of_its_parts_is_named(host):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("unit", "kind", "load", "remains", "warns"),
     [
@@ -87,6 +88,7 @@ def test_only_a_listed_and_valid_oneshot_is_told_to_remain_after_exit(host, unit
     assert [text.startswith(unit) and "RemainAfterExit=yes" in text for text in found] == [True] * warns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "services, unit, order, is_reported",
     [
@@ -262,6 +264,7 @@ def test_a_socket_that_starts_a_service_on_each_host_is_named(host):
     assert warning == "a.socket may start a.service, but only raftctl should; see: raftctl help sockets"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["Requires", "BindsTo"])
 def test_a_required_unit_that_does_not_exist_gets_only_a_warning(host, capfd, key):
     """`systemctl disable redis-server` removes this alias."""

@@ -20,14 +20,16 @@ SECTION_WITH_SOURCE = re.compile(
 )
 
 
-def source_lines():
-    """Yield ("file:number", line) for all code, tests and documentation except this file."""
+def source_lines(pattern):
+    """Yield ("file:number", line) for each line with `pattern` in all other code, tests and pages."""
     paths = [path for directory in ("raftctl", "tests", "man") for path in (TOP / directory).rglob("*")]
     paths = [path for path in paths if path.suffix not in (".bin", ".gz", ".png")]  # binary files
     for path in (TOP / "README.md", *sorted(paths)):
         if path.is_file() and "__pycache__" not in path.parts and path != Path(__file__).resolve():
+            name = path.relative_to(TOP)
             for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
-                yield f"{path.relative_to(TOP)}:{number}", line
+                if pattern in line:
+                    yield f"{name}:{number}", line
 
 
 def test_guarantees_and_rules_are_numbered_consecutively():
@@ -39,19 +41,21 @@ def test_guarantees_and_rules_are_numbered_consecutively():
     ]
 
 
+@pytest.mark.slow
 def test_cited_guarantees_and_rules_exist():
     assert [
         f"{place}: {cited}"
-        for place, line in source_lines()
+        for place, line in source_lines("P")
         for cited in CITATION.findall(line)
         if cited not in GUARANTEES + RULES
     ] == []
 
 
+@pytest.mark.slow
 def test_section_numbers_name_their_source():
     assert [
         f"{place}: {line.strip()}"
-        for place, line in source_lines()
+        for place, line in source_lines("§")
         if "§" in SECTION_WITH_SOURCE.sub("", line)
     ] == []
 

@@ -3,6 +3,7 @@
 import ast
 import re
 
+import pytest
 from support.paths import TOP
 
 from raftctl.observe.problems import ProblemCode
@@ -37,6 +38,7 @@ def formatted(tree):
             yield from node.args[1:]
 
 
+@pytest.mark.slow
 def test_no_message_formats_an_address_instead_of_a_name():
     offenders = []
     for path in sorted((TOP / "raftctl").rglob("*.py")):

@@ -28,6 +28,7 @@ def test_setup_reads_each_other_file_only_as_a_here_document_could_supply_it(dir
         assert text.endswith("\n") and "END" not in text.splitlines()
 
 
+@pytest.mark.slow
 def test_shellcheck_finds_nothing_wrong(directory):
     if shutil.which("shellcheck") is None:
         pytest.skip("shellcheck is not installed; on Debian: apt-get install shellcheck")

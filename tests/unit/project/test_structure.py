@@ -194,6 +194,7 @@ def test_the_subpackages_of_cluster_import_only_those_before_them():
     ] == []
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info < (3, 10), reason="needs sys.stdlib_module_names")
 def test_only_the_standard_library_is_imported():
     assert [
@@ -217,6 +218,7 @@ def test_private_modules_are_not_imported():
     ] == []
 
 
+@pytest.mark.slow
 def test_private_names_of_the_standard_library_are_not_used():
     """They change without notice. A private attribute is ours if the package defines it somewhere."""
     nodes = [(module, node) for module in MODULES for node in ast.walk(parse(module))]
@@ -294,6 +296,7 @@ def count_statements(function):
     return sum(isinstance(node, ast.stmt) for node in ast.walk(function))
 
 
+@pytest.mark.slow
 def test_functions_are_short():
     """A constructor only lists its attributes."""
     assert [
@@ -337,6 +340,7 @@ def test_class_names_are_unique():
     assert {name: modules for name, modules in owners.items() if len(modules) > 1} == {}
 
 
+@pytest.mark.slow
 def test_node_states_are_defined_once():
     assert {
         module
@@ -346,6 +350,7 @@ def test_node_states_are_defined_once():
     } == {"raftctl.util.node_states", "raftctl.cli.cluster.history"}  # `history` has a column named LEADER
 
 
+@pytest.mark.slow
 def test_node_states_are_not_imported_by_name():
     """A bare `LEADER` is the Raft role."""
     assert [

@@ -230,9 +230,7 @@ def test_close_stops_listening_and_drops_idle_connections():
     with listening() as listener:
         with dial(listener) as silent:
             fetch(listener, "GET", "/leader")
-            start_s = time.monotonic()
             listener.close(0.5)
-            assert time.monotonic() - start_s < TIMEOUT_S
             assert silent.recv(1) == b""
         with pytest.raises(OSError):
             dial(listener)

@@ -30,16 +30,17 @@ MAIN_PROFILES = (
 @pytest.mark.parametrize(
     "profile, seeds",
     [
-        *(pytest.param(name, range(1, 16), id=name) for name in MAIN_PROFILES),
+        *(pytest.param(name, range(1, 2), id=name, marks=pytest.mark.smoke) for name in sorted(PROFILES)),
         *(
-            pytest.param(name, range(16, 151), id=f"{name}-long", marks=pytest.mark.long)
-            for name in MAIN_PROFILES
+            pytest.param(
+                name, range(2, 151 if name in MAIN_PROFILES else 4), id=f"{name}-long", marks=pytest.mark.long
+            )
+            for name in sorted(PROFILES)
         ),
-        *(pytest.param(name, range(1, 4), id=name) for name in sorted(PROFILES) if name not in MAIN_PROFILES),
     ],
 )
 def test_p1_p2_p3_p4_p7_hold_in_fixed_seeds(profile, seeds, capsys):
-    status = run_series([profile + SHORT], seeds, os.cpu_count() or 1)
+    status = run_series([profile + SHORT], seeds, min(len(seeds), os.cpu_count() or 1))
     output = capsys.readouterr().out
     assert status == 0, output
     assert f"{len(seeds)} runs of 1 profiles" in output

@@ -12,17 +12,19 @@ from simulation.world import Violation
 
 from raftctl.cluster.database import sampling
 from raftctl.cluster.database.promotion import Promotions
+from raftctl.cluster.database.promotion_check import PromotionCheck
 from raftctl.failover import controller
 from raftctl.failover.database import rules as replication
 from raftctl.failover.database.rules import DatabaseRole
-from raftctl.failover.database.scheduler import VerbScheduler
+from raftctl.failover.database.scheduler import DatabasePhase, VerbScheduler
 from raftctl.util.quantities import SECOND
 
 pytestmark = pytest.mark.slow
 
 
-def _skip_demotion(scheduler, call):
-    scheduler._call = call
+def _skip_demotion(scheduler, call, stop=VerbScheduler.stop):
+    stop(scheduler, call)
+    scheduler.phase = DatabasePhase.DEMOTED
     scheduler._demote_at_ns = 1 << 62
     scheduler._report = scheduler._report._replace(is_final=True)
     scheduler.has_news = True
@@ -52,9 +54,9 @@ STORIES = {
     ),
     "a newer replica is passed over": (
         "replication to h2 is cut for 30 s; wait 1 s; h1 loses power; wait 10 s",
-        Promotions,
+        PromotionCheck,
         "_find_rivals",
-        lambda self: {},
+        lambda self, primary: {},
     ),
     "writes are discarded unseen": (
         "replication to h2 and h3 is cut for 9 s; wait 2 s; h1 loses power; wait 8 s; h1 boots; wait 5 s",

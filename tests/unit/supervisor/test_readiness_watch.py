@@ -61,6 +61,7 @@ def standby(tmp_path, monkeypatch):
     return made
 
 
+@pytest.mark.slow
 def test_a_removed_program_is_reported_within_a_minute_until_it_is_back(standby):
     standby.define(command(standby.program, arguments=" -g daemon on; master_process on;"))
     standby.install()
@@ -71,6 +72,7 @@ def test_a_removed_program_is_reported_within_a_minute_until_it_is_back(standby)
     assert not standby.gaps()
 
 
+@pytest.mark.slow
 def test_a_program_that_is_being_replaced_is_not_reported(standby):
     standby.define(command(standby.program))
     for _ in range(2):
@@ -120,6 +122,7 @@ def test_a_silent_systemd_is_no_evidence(standby):
     assert not standby.gaps(4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lines, is_reported",
     [
@@ -146,6 +149,7 @@ def test_a_program_must_be_executable(standby):
     assert standby.gaps() == (f"{APP} runs {standby.program}, which is not executable",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_listed", [False, True])
 @pytest.mark.parametrize("where, is_reported", [("data", False), ("dat", True)])
 def test_a_program_may_link_to_a_mount_that_starts_with_the_units(standby, is_listed, where, is_reported):
@@ -163,6 +167,7 @@ def test_an_empty_directory_may_be_a_mount_point(standby, name, is_reported):
     assert bool(standby.gaps()) == is_reported
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "units, kind, own, other, is_reported",
     [
@@ -193,6 +198,7 @@ def test_debians_postgresql_needs_the_server_of_each_cluster_that_starts(standby
     assert standby.gaps() == (gap,) * is_wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "key, load, state, why",
     [

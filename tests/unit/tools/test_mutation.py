@@ -8,7 +8,7 @@ import pytest
 from mutation.anchors import replacements
 from mutation.mutant import Mutant
 from mutation.mutants import MUTANTS
-from mutation.suite import Workspace, main
+from mutation.suite import NoVerdict, Workspace, main
 
 NO_VOTE = Mutant("no_quorum", "raft/quorum.py", "// 2 + 1", "// 2 + 100", ("scenario first_election",))
 
@@ -57,6 +57,13 @@ def test_a_mutant_that_survives_fails_the_suite(monkeypatch, capsys):
     monkeypatch.setattr("mutation.suite.MUTANTS", (harmless,))
     assert main([]) == 1
     assert "SURVIVED harmless" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_a_test_that_reaches_its_time_limit_kills_no_mutant(tmp_path):
+    hanging = NO_VOTE._replace(after="// 2 + __import__('time').sleep(600)", killers=("unit raft/core_flow",))
+    with pytest.raises(NoVerdict, match="time limit"):
+        Workspace(tmp_path, test_limit_s=1).killer_of(hanging)
 
 
 def test_stale_anchors_are_listed_before_any_mutant_runs(monkeypatch, capsys):

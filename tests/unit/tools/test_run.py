@@ -209,12 +209,42 @@ def test_exception_in_a_thread_fails_each_part_only_with_strict_threads(tree):
 def test_quick_runs_each_unit_test_once_and_in_parallel_unless_it_is_slow(tree):
     places = [str(tree.parent / name) for name in ("one", "other")]
     write_test(tree, MEETING.format(*places) + "import pytest\n@pytest.mark.slow\ndef test_slow(): pass\n")
-    (tree / "tests" / "unit" / "zone").mkdir()
+    (tree / "tests" / "unit" / "net").mkdir()
     skipped = "import pytest\ndef test_skipped(): pytest.skip()\n"
-    write_test(tree, MEETING.format(*reversed(places)) + skipped, "zone/test_new.py")
+    write_test(tree, MEETING.format(*reversed(places)) + skipped, "net/test_new.py")
     done = run(tree, "quick")
     assert done.returncode == 0, done.stdout
     assert last_line(done.stdout).startswith("OK: 2 passed, 0 failed, 0 errors, 1 skipped in ")
+
+
+MARKED = """
+import pytest
+def test_plain(): pass
+@pytest.mark.slow
+def test_slow(): pass
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_smoke(): pass
+@pytest.mark.slow
+@pytest.mark.long
+def test_long(): pass
+"""
+
+
+@pytest.mark.parametrize(
+    "schedule, expected",
+    [("", "plain smoke"), ("rest", "slow"), ("all", "plain slow smoke"), ("long", "long")],
+)
+def test_schedule_runs_its_tests_once_also_in_a_part_inside_another(tree, schedule, expected):
+    (tree / "tests" / "unit" / "net").mkdir()
+    write_test(tree, MARKED, "net/test_it.py")
+    done = run(tree, schedule, "-rp")
+    passed = re.findall(r"^PASSED tests/unit/net/test_it.py::test_(\w+)", done.stdout, re.MULTILINE)
+    assert sorted(passed) == expected.split(), done.stdout
+
+
+def test_each_part_exists():
+    assert [part for part in runner.PARTS if not (TOP / part).exists()] == []
 
 
 @pytest.mark.parametrize("keyword, status, total", [("one", 0, "OK: 1 passed"), ("nothing", 5, "FAILED: 0")])
@@ -240,7 +270,7 @@ def test_total_reports_a_part_that_did_not_finish(tree, body, status, errors):
     total = last_line(done.stdout)
     assert done.returncode == status, done.stdout
     assert total.startswith(f"FAILED: 1 passed, 0 failed, {errors} errors")
-    assert total.endswith("1 of 3 parts did not finish")
+    assert total.endswith("1 of 2 parts did not finish")
 
 
 def test_option_value_is_not_treated_as_a_path(tmp_path, monkeypatch):
@@ -295,7 +325,8 @@ INTERRUPTED = """
 import time
 def test_one():
     print("RUNNING", flush=True)
-    time.sleep(600)
+    for _ in range(6000):  # a signal just before one long sleep would not end it
+        time.sleep(0.1)
 """
 
 
@@ -353,7 +384,8 @@ SLOW_TO_STOP = f"""
 import time
 try:
     print("RUNNING", flush=True)
-    time.sleep(600)
+    for _ in range(6000):  # a signal just before one long sleep would not end it
+        time.sleep(0.1)
 except KeyboardInterrupt:
     time.sleep({runner.STOP_TIMEOUT_S} + 2)
     print("SUMMARY")

@@ -304,6 +304,7 @@ def test_damaged_secret_is_found_in_any_position(damage):
         assert not isinstance(caught.value, ssl.SSLError)
 
 
+@pytest.mark.slow
 def test_no_flipped_bit_is_blamed_on_the_crypto_policy():
     problems = set()
     for field, data in KEY_A._asdict().items():

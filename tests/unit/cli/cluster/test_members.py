@@ -85,6 +85,7 @@ def test_join_does_not_return_while_the_node_is_a_learner(cli, monkeypatch):
     assert (status, out) == (5, "") and "LEARNER" in errors
 
 
+@pytest.mark.slow
 def test_join_does_not_take_a_cluster_that_the_node_forms_meanwhile_for_the_target(cli):
     states = [WAITING, dict(ALONE, joining=TARGET)]
     daemon = FakeDaemon(state=states, join={"accepted": True}, status=STATUS)

@@ -181,6 +181,12 @@ def test_a_rotation_resumes_with_the_step_that_some_host_has_taken(reached):
     assert plan.find_locked_out(facts, stages[reached], []) == []
 
 
+def test_a_rollback_after_a_rotation_undoes_only_an_edit_that_came_with_it():
+    assert render(plan.plan_forgetting(cluster(), "old")) == ["FORGET h1 h2 h3"]
+    assert plan.plan_forgetting(cluster(), "new") == []
+    assert plan.plan_forgetting(cluster(h3=MEMBER._replace(is_open=True)), "old") == []
+
+
 @pytest.mark.parametrize(("version", "count"), [("", 0), ("2.0.0", 0), (__version__, 0), ("10.0.0", 1)])
 def test_only_overwrite_replaces_a_newer_program(version, count):
     assert len(list(plan.find_overwritten({"h1": HostChange(version=version, installs=True)}))) == count

@@ -34,6 +34,7 @@ def test_p10_a_switchover_to_a_replica_that_cannot_catch_up_stops_nothing():
     assert (site.primaries, h1.promotions) == ([h1], 1)
 
 
+@pytest.mark.slow
 def test_a_brief_lag_delays_a_switchover_without_an_interruption():
     site = running()
     h1, h2 = site.servers
@@ -47,6 +48,7 @@ def test_a_brief_lag_delays_a_switchover_without_an_interruption():
     assert (site.lost, h1.promotions) == ([], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lagging", [1, 2])
 def test_a_switchover_without_a_name_finds_the_replica_that_is_up_to_date(lagging):
     site = running(2)
@@ -66,6 +68,7 @@ def test_p10_a_successor_that_lacks_the_last_write_hands_back_and_says_why():
     assert (site.primaries, site.lost, h2.promotions) == ([h1], [], 0)
 
 
+@pytest.mark.slow
 def test_a_successor_waits_for_as_long_as_it_makes_progress():
     site = running()
     h1, h2 = site.servers

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from support.in_memory.database_servers import MAX_LAG_MS, TAKEOVER_MS, running
 
 from raftctl.cluster.store.requests import RequestKind
@@ -10,6 +11,7 @@ from raftctl.raft.inputs import DiskSpace
 from raftctl.util.refusals import RefusalReason
 
 
+@pytest.mark.slow
 def test_the_record_is_written_once_a_second_and_not_at_all_when_idle():
     site = running()
     before = site.leader.replica.core.last_index

@@ -40,9 +40,9 @@ def test_p6_need_for_proof_survives_a_snapshot_beside_the_stop_time(limit_ns):
     )
 
 
-def test_p6_earlier_release_accepts_the_record_and_waits_as_long_as_it_can():
+def test_p6_record_that_needs_proof_stays_within_the_limits_of_the_wire_format():
     record = next_record(None, 7, 2, encode_open("n1", 3 * SECOND, 104 * DAY, needs_proof=True))
-    # 1.6.19 drops a peer that sends more than these.
+    # A member drops a peer that sends more than these.
     assert record.delay_ns == HOUR and record.stop_limit_ns <= 1000 * DAY
 
 
