@@ -1,4 +1,4 @@
-"""Lets the hosts start their commands as forks, except in the tests marked `smoke`."""
+"""Lets the hosts start their commands as forks, except in the tests marked `smoke` or `unforked`."""
 
 import contextlib
 
@@ -16,5 +16,5 @@ def fork_server():
 
 @pytest.fixture(autouse=True)
 def plain_processes(request, monkeypatch):
-    if request.node.get_closest_marker("smoke"):
+    if any(map(request.node.get_closest_marker, ("smoke", "unforked"))):
         monkeypatch.setattr(Host, "forks", None)

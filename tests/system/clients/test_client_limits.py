@@ -108,6 +108,7 @@ def test_request_that_timed_out_on_a_frozen_node_does_not_overwrite_a_newer_writ
         assert leader.request("get", key="k")["value"] == "newer"
 
 
+@pytest.mark.unforked
 def test_threads_share_one_heap_so_that_freed_memory_is_reused(tmp_path):
     """glibc reserves 64 MiB, aligned to that size, for each further arena; a stack's guard is far smaller."""
     with Cluster(tmp_path, 1) as cluster:

@@ -171,10 +171,11 @@ def test_second_daemon_on_the_same_directory_exits_with_6(seven):
     assert host.state() == "LEADER"
 
 
+@pytest.mark.unforked
 def test_node_inherits_the_interpreter_options_of_its_supervisor(tmp_path):
     with Cluster(tmp_path, 1) as cluster:
-        cluster.hosts[0].program = PROGRAM  # not a fork
-        with open(f"/proc/{cluster.start().leader().node_pid}/cmdline", "rb") as file:
+        pid = cluster.start().leader().node_pid
+        with open(f"/proc/{pid}/cmdline", "rb") as file:
             arguments = os.fsdecode(file.read()).split("\0")
     assert "-S" in arguments[: arguments.index(PROGRAM[-1])]
 

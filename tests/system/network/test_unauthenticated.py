@@ -12,7 +12,7 @@ import sys
 import time
 
 import pytest
-from support.live.cluster import WAIT_TIMEOUT_S, Cluster, free_ports
+from support.live.cluster import PROGRAM, WAIT_TIMEOUT_S, Cluster, free_ports
 
 from raftctl.client import CommandClient
 from raftctl.cluster.hello import PEER, RAFT, VERSION, Hello
@@ -44,6 +44,7 @@ def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("unauthenticated"), 3) as cluster:
         for host, port in zip(cluster.hosts, free_ports(3)):
             host.settings["command_port"] = port
+            host.program = PROGRAM  # a fork would not get the settings for malloc
             host.write_config()
         cluster.start().leader()
         yield cluster
