@@ -16,7 +16,7 @@ from raftctl.version import FORMAT_LEVEL
 FIRST_LEVEL = 1
 
 
-class UnknownLevel(Malformed, DiskError):
+class UnknownLevel(DiskError, Malformed):
     """The data was written by a newer release.
 
     From a peer, it is rejected as malformed. On the local disk, it makes the node exit without touching the
