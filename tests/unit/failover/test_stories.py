@@ -12,7 +12,7 @@ from simulation.stories import DIRECTORY, run_text
 FILES = sorted(DIRECTORY.glob("*.txt"))
 
 # A story costs as much as it waits. The README's command runs those that wait at most this long in all.
-SHORT_S = 20
+SHORT_S = 12
 
 
 def case(path):

@@ -25,12 +25,17 @@ MAIN_PROFILES = (
     "skewed",
     "transfers",
 )
+# With those, the README's command runs a profile for each guarantee.
+SMOKE_PROFILES = (*MAIN_PROFILES, "units", "database_failovers", "networks")
 
 
 @pytest.mark.parametrize(
     "profile, seeds",
     [
-        *(pytest.param(name, range(1, 2), id=name, marks=pytest.mark.smoke) for name in sorted(PROFILES)),
+        *(
+            pytest.param(name, range(1, 2), id=name, marks=[pytest.mark.smoke] * (name in SMOKE_PROFILES))
+            for name in sorted(PROFILES)
+        ),
         *(
             pytest.param(
                 name, range(2, 151 if name in MAIN_PROFILES else 4), id=f"{name}-long", marks=pytest.mark.long
