@@ -1,7 +1,8 @@
 """Finds the interpreter of a script, and the files that running the script executes.
 
-A .py or .js file is run by Python or Node.js. Any other file is run directly if it is executable, and by the
-interpreter in its #! line if it is not. Programs are looked up in `search_path`, which defaults to PATH.
+A .py or .js file is run by Python or Node.js, and so is an .mjs, .cjs or .ts file without a #! line. Any
+other file is run directly if it is executable, and by the interpreter in its #! line if it is not. Programs
+are looked up in `search_path`, which defaults to PATH.
 """
 
 from __future__ import annotations
@@ -16,11 +17,14 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Callable, NamedTuple
 
+NODE_SUFFIXES = (".js", ".mjs", ".cjs", ".ts")
 # The kernel reads this many bytes of a file to find its interpreter (execve(2)).
 _HEAD_SIZE = 256
+# A service has systemd's PATH, not that of a login shell.
+INSTALL_HINT = "install it in /usr/bin or /usr/local/bin"
 # An interpreter may itself be a script, and scripts may name each other in a loop.
 _MAX_NESTING = 12
-_SCRIPT_NAME = re.compile(r"/\w[\w./@+-]*\.(sh|bash|py|pl|rb|php|js|lua|tcl)")
+_SCRIPT_NAME = re.compile(r"/\w[\w./@+-]*\.(sh|bash|py|pl|rb|php|[mc]?js|ts|lua|tcl)")
 # What separates the words of a shell command, roughly.
 _SEPARATORS = re.compile(r"""[\s;&|()`'"]+""")
 
@@ -94,7 +98,7 @@ def read_interpreter(script: str, search_path: str | None = None) -> list[str]:
         raise NoInterpreter(argv[0], "does not exist; install it, or fix the #! line")
     program = _env_program(argv)
     if program and shutil.which(program, path=search_path) is None:
-        raise NoInterpreter(program, "is not in PATH; install it, or use its full path")
+        raise NoInterpreter(program, f"is not in PATH; {INSTALL_HINT}, or use its full path")
     return argv
 
 
@@ -117,7 +121,7 @@ def _read_head(script: str) -> bytes:
 def is_executable_script(path: str, may_open: Callable[[str], bool]) -> bool:
     """Return True for an executable file that has a #! line, or is run by Python or Node.js."""
     head = _peek(path, may_open) if os.access(path, os.X_OK) else b""
-    return head[:2] == b"#!" or (bool(head) and path.endswith((".py", ".js")))
+    return head[:2] == b"#!" or (bool(head) and path.endswith((".py", *NODE_SUFFIXES)))
 
 
 def find_garbled(
@@ -185,7 +189,9 @@ def executed_files(
             yield from map(_from_root, _script_arguments(_INTERPRETERS[name], argv[1:]))
 
     # The Python of a .py file is the daemon's own, which is checked with the program.
-    first = {".py": [], ".js": ["node"]}.get(os.path.splitext(script)[1], [script, *arguments])
+    first = (
+        [] if script.endswith(".py") else ["node"] if _is_for_node(script, may_open) else [script, *arguments]
+    )
     found = [script, *visit(first, 0)]
     if _program_name(script) in (*_INTERPRETERS, *_LAUNCHERS):
         # A command or module may run a script that it is given, as in `python3 -m pdb FILE.py`. Only the name
@@ -193,6 +199,11 @@ def executed_files(
         paths = filter(os.path.isabs, _until_delegated(arguments))
         found += filter(_SCRIPT_NAME.fullmatch, itertools.islice(paths, 1))
     return list(dict.fromkeys(found))
+
+
+def _is_for_node(script: str, may_open: Callable[[str], bool]) -> bool:
+    # The #! line of the other kinds may choose another runtime, such as Deno.
+    return script.endswith(".js") or (script.endswith(NODE_SUFFIXES) and _peek(script, may_open)[:2] != b"#!")
 
 
 def _program_name(path: str) -> str:
@@ -274,10 +285,9 @@ def wrapped_files(argv: Sequence[str], search_path: str | None, may_open: Callab
 
 def script_argv(script: str, arguments: list[str], search_path: str | None = None) -> list[str]:
     """Return the argv that runs `script` with `arguments`; raise `OSError` or `ValueError` if none does."""
-    extension = os.path.splitext(script)[1]
-    if extension == ".py":
+    if script.endswith(".py"):
         return [sys.executable, script] + arguments
-    if extension == ".js":
+    if _is_for_node(script, bool):
         return ["node", script] + arguments
     is_executable = os.access(script, os.X_OK)
     try:

@@ -199,8 +199,7 @@ class InPlaceChanges:
 
     def due_on_standby(self, view: ClusterView) -> tuple[Resource, ...]:
         """Return what a standby must stop now. New hooks wait until another host runs its resources."""
-        is_served = any(peer.duplicates.wanted is not None for peer in view.peers)
-        return (*self.new_units, *self._new_hooks) if is_served else self.new_units
+        return (*self.new_units, *self._new_hooks) if view.is_served_elsewhere else self.new_units
 
     def on_running_part(self, unit: Resource) -> None:
         """Treat `unit` as new, because it has gained a part that was already running."""

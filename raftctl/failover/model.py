@@ -134,6 +134,8 @@ class FollowerHook(NamedTuple):
     """It `is_default`, and has failed at a standby's start."""
     is_alone: bool = False
     """It `is_default` on a single node, which never is a standby and has no successor to hold back."""
+    units: tuple[str, ...] = ()
+    """The *hook units*, which it stops and the `leader` hook starts (P6.19)."""
 
     def blocks(self, *, was_killed: bool) -> bool:
         """Return True if a failure of the hook is a failed stop."""
@@ -149,11 +151,15 @@ class StopRun(NamedTuple):
 
 
 class IdleRun(NamedTuple):
-    """The result of the `follower` hook with the checksum `hook` when `instance` started as a standby."""
+    """The result of the `follower` hook with the checksum `hook` when `instance` started as a standby.
+
+    `is_unconfirmed`: the hook has only ever failed there, on a drained host, which may still run the service.
+    """
 
     instance: str
     hook: str
     has_failed: bool
+    is_unconfirmed: bool = False
 
 
 class FollowerRuns(NamedTuple):
@@ -216,6 +222,14 @@ class AgentMode(enum.Enum):
     PAUSED = "paused"  # finish what it has begun
     EMERGENCY = "emergency"  # nothing, because an emergency start has promoted it
     SUSPENDED = "suspended"  # nothing, because raftctl is starting or stopping
+
+
+class HookGuard(enum.Enum):
+    """Whether systemd may start the hook units on this host (`units/hook_guard.py`)."""
+
+    UNDECIDED = "undecided"  # as it was before this supervisor
+    OPEN = "open"
+    BLOCKED = "blocked"
 
 
 class Notice(enum.IntEnum):
@@ -288,6 +302,8 @@ class Journal(NamedTuple):
     """What corrects the order of `resources`. A stop after a crash has no time to ask systemd first."""
     needs_proof: bool = False
     """The committed `record` asks for proof of the stop, so no successor counts on its deadline (P6.4)."""
+    delay_ns: int = 0
+    """How long the committed `record` makes a successor wait, if there are hook units (P6.19)."""
 
 
 class Op(enum.Enum):
@@ -367,6 +383,11 @@ class ClusterView(NamedTuple):
     is_last_host: bool = False
     cut_off: Optional[Cause] = None
     is_drained: bool = False
+
+    @property
+    def is_served_elsewhere(self) -> bool:
+        """True if another host says that it runs its resources."""
+        return any(peer.duplicates.wanted is not None for peer in self.peers)
 
 
 class Emergency(NamedTuple):
@@ -494,6 +515,34 @@ class HealthChanged(NamedTuple):
     is_changing: bool = False
 
 
+class PortsRead(NamedTuple):
+    """The TCP ports that listen on this host now. This precedes a `ProbeOutcome`, and a failed `follower`."""
+
+    ports: tuple[int, ...]
+
+
+class ProbeOutcome(NamedTuple):
+    """A run of the check or monitor `source` has ended. `is_failing` is the verdict after it."""
+
+    source: str
+    has_passed: bool
+    is_failing: bool
+    is_required: bool = True
+
+
+class HookUnitsFound(NamedTuple):
+    """The scripts of the configured resource `hooks`, if there is one, have these hook units."""
+
+    hooks: Optional[Resource] = None
+    names: tuple[str, ...] = ()
+
+
+class HookUnitsChecked(NamedTuple):
+    """Those of the hook units that are not down, or have a part that is not."""
+
+    running: tuple[str, ...]
+
+
 class TrialsChanged(NamedTuple):
     """The new entries of `Report.trials` for the configuration `key`."""
 
@@ -566,6 +615,10 @@ Event = Union[
     MustKill,
     Fault,
     HealthChanged,
+    PortsRead,
+    ProbeOutcome,
+    HookUnitsFound,
+    HookUnitsChecked,
     TrialsChanged,
     Spawned,
     Exited,
@@ -666,6 +719,12 @@ class LogFailure(NamedTuple):
     stop_failed: bool = False
 
 
+class LogServiceGone(NamedTuple):
+    """Log that a failed `follower` hook does not block the failover, because `port` has closed (P6.15)."""
+
+    port: int
+
+
 class ShutdownComplete(NamedTuple):
     """Nothing more can be done for the last `Shutdown`. The journal may still be being written."""
 
@@ -686,6 +745,7 @@ Action = Union[
     Notify,
     Transition,
     LogFailure,
+    LogServiceGone,
     ShutdownComplete,
 ]
 
@@ -807,3 +867,10 @@ class Report(NamedTuple):
     """The units for which the controller expects `UnitsChecked`."""
     blocking_duplicate: Annotated[tuple[str, str], "blockingCopy"] = ("", "")
     """The unit that cannot be added yet, and the server that keeps running it (P6.16)."""
+    hook_guard: HookGuard = HookGuard.UNDECIDED
+    stray_hook_units: tuple[str, ...] = ()
+    """The hook units that run here although `follower` has run."""
+    is_follower_unconfirmed: bool = False
+    """In a cutover, this drained host's `follower` hook has failed, so it must stay drained (P6.12)."""
+    has_commands: bool = False
+    """A `lead` command is waiting or running."""

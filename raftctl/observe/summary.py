@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftctl.failover.causes import Reason
+from raftctl.failover.follower_hook import DEADLINE_TENTHS
 from raftctl.failover.model import State
 from raftctl.failover.notify.event_names import LEADER_HOOK
 from raftctl.ipc import LeadState
@@ -188,6 +189,10 @@ def running_resources(status: StatusReply) -> list[str]:
             lines.append(f"{units} unmanaged on {name}")
         if hook and hook.hook == LEADER_HOOK and report.state == node_states.LEADER:
             lines.append(f"leader hook ran on {name} at {readable(hook.time)}, {hook.status}")
+        if resources.hook_units and resources.state is State.RUNNING:
+            lines.append(
+                f"{', '.join(resources.hook_units)} started by the hooks on {name}, and kept off standbys"
+            )
         if resources.follower_wait_ms and resources.state is State.RUNNING:
             lines.append(_describe_follower_wait(name, resources))
     return lines + pending_stops(status.members)
@@ -195,6 +200,11 @@ def running_resources(status: StatusReply) -> list[str]:
 
 def _describe_follower_wait(name: str, resources: ResourceSummary) -> str:
     wait = f"if {name} becomes unreachable, its successor waits {resources.follower_wait_ms / 1000:.1f} s"
+    if resources.hook_units:
+        deadline_s = resources.follower_wait_ms * DEADLINE_TENTHS / 10_000
+        is_timed = resources.follower_stop_ms is not None
+        advice = "" if is_timed else ", until a switchover has timed it"
+        return f"{wait}; the follower hook then has {deadline_s:.1f} s to stop its units{advice}"
     if resources.follower_stop_ms is None:
         return f"{wait}, the timeout of the follower hook, until a switchover has timed that hook"
     return f"{wait} for the follower hook, which has recently taken {resources.follower_stop_ms / 1000:.1f} s"

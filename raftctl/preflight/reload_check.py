@@ -46,7 +46,11 @@ def require_usable(service: Service, nodes: Sequence[EditedNode]) -> None:
     """Raise `UsageError` if one of the `nodes` of a daemon could not use a new unit, VIP, script or key."""
     for node in nodes:
         kinds = _stopping_kinds(node)
-        rules.refuse(rules.examine(service, [node.config], kinds, only=node.additions), kinds)
+        found = rules.examine(
+            service, [node.config], {*kinds, DefectKind.SCRIPT_OUTSIDE_PATH}, only=node.additions
+        )
+        rules.refuse(found, kinds)
+        rules.refuse_missing_interpreters(found)
         why = next(order_check.check_added_sockets(make_site(service, node.config, node.additions)), "")
         why = why or _why_quorum_is_lost(node, [each.config for each in nodes])
         why = why or _why_second_network_is_needed(node)

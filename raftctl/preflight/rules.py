@@ -21,11 +21,13 @@ from raftctl.preflight import (
     disk_check,
     docker_check,
     file_check,
+    hook_check,
     login_check,
     network_check,
     notation_check,
     order_check,
     script_check,
+    service_path,
     settings_check,
     starter_check,
     unit_check,
@@ -93,6 +95,7 @@ class Defect(NamedTuple):
     key: str = ""  # identifies a hazard: its rule and its subject
     hint: str = ""
     rule: Rule | None = None
+    lacks_interpreter: bool = False  # the service is sure not to find the one that a script needs
 
     @property
     def text(self) -> str:
@@ -158,6 +161,7 @@ RULES = (
     Rule("two-nodes", DefectKind.ADVICE, settings_check.check_node_count),
     Rule("short-delay", DefectKind.ADVICE, settings_check.check_delay),
     Rule("follower-timeout", DefectKind.ADVICE, settings_check.check_follower_timeout),
+    Rule("hook-units", DefectKind.ADVICE, hook_check.check_doubts),
     Rule("arguments", DefectKind.ADVICE, file_check.check_arguments),
     Rule("listeners", DefectKind.ADVICE, settings_check.check_listeners),
     Rule("second-address", DefectKind.ADVICE, network_check.check_own_address),
@@ -213,6 +217,11 @@ def refuse(findings: Iterable[Defect], kinds: Collection[DefectKind], outcome: s
             raise UsageError(f"{finding.node.path}: {finding.cause}", hint=finding.hint, outcome=outcome)
 
 
+def refuse_missing_interpreters(findings: Iterable[Defect], outcome: str = "") -> None:
+    """Like `refuse`, for a host that has yet to run these scripts. An upgrade must not fail for one."""
+    refuse((each for each in findings if each.lacks_interpreter), set(DefectKind), outcome)
+
+
 def examine_scripts(service: Service, node: NodeConfig) -> list[tuple[CheckedScript, Script | Check]]:
     """Return how each script of `node` would be run, with its settings."""
     return [(_examine_script(service, name, script), script) for name, script in node.scripts]
@@ -238,13 +247,26 @@ def _check_script(service: Service, node: NodeConfig, name: str, script: Script 
     checked = _examine_script(service, name, script)
     if checked.problem:
         kind = DefectKind.SCRIPT_UNTRUSTED if _is_untrusted(service, script) else DefectKind.SCRIPT_UNUSABLE
-        yield Defect(kind, node, f"{key}: {checked.problem}", checked)
+        is_certain = checked.lacks_interpreter and not script_check.may_be_provided(node, checked)
+        is_certain = is_certain and _lacks_interpreter(service, name, script)
+        yield Defect(kind, node, f"{key}: {checked.problem}", checked, lacks_interpreter=is_certain)
     elif service.search_path is not None and service.manager is not Manager.NONE:
         problem = _examine_script(service._replace(search_path=SERVICE_PATH), name, script).problem
         if isinstance(script.argv, OutsideServicePath):
             problem = f"{script.argv[0]} is in your PATH, but not in systemd's default; use its full path"
         if problem:
-            yield Defect(DefectKind.SCRIPT_OUTSIDE_PATH, node, f"{key}: {problem}")
+            is_certain = _lacks_interpreter(service, name, script)
+            yield Defect(
+                DefectKind.SCRIPT_OUTSIDE_PATH, node, f"{key}: {problem}", lacks_interpreter=is_certain
+            )
+
+
+def _lacks_interpreter(service: Service, name: str, script: Script | Check) -> bool:
+    path = service_path.find(service)
+    return (
+        path is not None
+        and _examine_script(service._replace(search_path=path), name, script).lacks_interpreter
+    )
 
 
 def _is_untrusted(service: Service, script: Script | Check) -> bool:

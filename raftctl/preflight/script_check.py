@@ -11,7 +11,7 @@ import shutil
 import stat
 from typing import NamedTuple
 
-from raftctl.config.interpreter import NoInterpreter, read_interpreter, script_argv
+from raftctl.config.interpreter import INSTALL_HINT, NoInterpreter, read_interpreter, script_argv
 from raftctl.config.permissions import require_trusted_script, trace_path
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.checks import monitors
@@ -39,12 +39,14 @@ class CheckedScript(NamedTuple):
     owner: str | None
     interpreter: str | None
     problem: str | None
+    lacks_interpreter: bool = False
 
 
 def examine(event: str, hook: Script, *, as_root: bool, search_path: str | None = None) -> CheckedScript:
     """Determine how the daemon would run `hook`. With `as_root`, the script must be a trusted file."""
     path = hook.argv[0]
     mode = owner = interpreter = problem = None
+    lacks_interpreter = False
     try:
         found = os.stat(path)
         mode = f"{stat.S_IMODE(found.st_mode):04o}"
@@ -56,13 +58,14 @@ def examine(event: str, hook: Script, *, as_root: bool, search_path: str | None 
         first = script_argv(path, [], search_path)[0]
         interpreter = (read_interpreter(path, search_path) or ["itself"])[0] if first == path else first
         if first != path and shutil.which(first, path=search_path) is None:
-            problem = f"interpreter {first} not found; install it or use another script"
+            raise NoInterpreter(first, f"is not in PATH; {INSTALL_HINT}")
     except FileNotFoundError:
         problem = "no such file" + (_NO_AGENT if event == DATABASE else _suggest(path))
     except OSError as error:
         problem = reason(error)
     except ValueError as error:
         problem = str(error)
+        lacks_interpreter = isinstance(error, NoInterpreter)
     return CheckedScript(
         event=event,
         argv=hook.argv,
@@ -72,6 +75,7 @@ def examine(event: str, hook: Script, *, as_root: bool, search_path: str | None 
         owner=owner,
         interpreter=interpreter,
         problem=problem and f"{path}: {problem}",
+        lacks_interpreter=lacks_interpreter,
     )
 
 
@@ -89,10 +93,10 @@ def find_unusable(node: NodeConfig) -> dict[CheckedScript, bool]:
         *([(DATABASE, node.replication.agent)] if node.replication else []),
     )
     found = [examine(event, hook, as_root=os.geteuid() == 0) for event, hook in hooks]
-    return {each: _may_be_provided(node, each) for each in found if each.problem}
+    return {each: may_be_provided(node, each) for each in found if each.problem}
 
 
-def _may_be_provided(node: NodeConfig, script: CheckedScript) -> bool:
+def may_be_provided(node: NodeConfig, script: CheckedScript) -> bool:
     """Return True if `script` lacks a file that a resource which starts before it may mount."""
     if script.event == MONITOR:
         follows_resource = has_workload(node)
@@ -163,9 +167,7 @@ class ScriptCheck:
             if script not in self._logged:
                 self._context.log.warning("the %s script cannot run: %s", script.event, script.problem)
         self._logged = tuple(unusable)
-        events = (
-            script.event for script, may_be_provided in unusable.items() if is_running or not may_be_provided
-        )
+        events = (script.event for script, is_provided in unusable.items() if is_running or not is_provided)
         self._context.reports.publish(UnusableScripts(tuple(dict.fromkeys(events))))
 
 

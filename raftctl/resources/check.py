@@ -18,11 +18,20 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.checks import monitors
 from raftctl.failover.checks.trials import Trials
 from raftctl.failover.checks.verdict import CheckReport, CheckStatus, Result, Verdict
-from raftctl.failover.model import Change, ChangeState, Fault, HealthChanged, Report, State, TrialsChanged
+from raftctl.failover.model import (
+    Change,
+    ChangeState,
+    Fault,
+    HealthChanged,
+    ProbeOutcome,
+    Report,
+    State,
+    TrialsChanged,
+)
 from raftctl.failover.notify.event_names import CHECK, MONITOR
 from raftctl.ipc import MonitorVerdict
 from raftctl.resources.context import NodeContext
-from raftctl.resources.driver import Post
+from raftctl.resources.driver import Post, post_ports
 from raftctl.resources.environment import hook_environment, hook_input
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookProcess, Outcome
@@ -252,6 +261,12 @@ class _ProbeSet:
             self.start()
         return reconfigured
 
+    def _post_outcome(self, context: NodeContext, probe: Probe) -> None:
+        status = probe.status
+        if status.last and probe.label not in self._trials and post_ports(context, self._post):
+            is_failing = status.verdict is Verdict.FAILING
+            self._post(ProbeOutcome(probe.label, status.last.passed, is_failing, status.required))
+
     def _advance_trials(self, waiting: ChangeState) -> bool:
         """Tell the controller if the trials have changed, and return whether they have."""
         trials = self._trials.advance(self._report, waiting)
@@ -297,6 +312,7 @@ class HealthChecks(_ProbeSet):
 
     def _on_result(self, probe: Probe) -> None:
         self._trials.on_result(probe.label, probe.status.last_problem(), has_passed=probe.has_passed)
+        self._post_outcome(self._context, probe)
         self._publish(probe)
 
     def _publish(self, *probes: Probe) -> None:
@@ -348,6 +364,7 @@ class Monitors(_ProbeSet):
     def _on_result(self, probe: Probe) -> None:
         cause = probe.status.problem(Reason.MONITOR_FAILED)
         self._trials.on_result(probe.label, cause, has_passed=probe.has_passed)
+        self._post_outcome(self._context, probe)
         if cause and probe.label not in self._trials:
             self._set_verdict(passed=False)
             if not probe.has_passed:

@@ -16,7 +16,7 @@ from raftctl import ipc
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.lease_state import GROUPS_LIMIT, LeaseState
-from raftctl.util import process_groups
+from raftctl.util import listening, process_groups
 from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.process_id import Group
 
@@ -39,6 +39,7 @@ class NodeContext:
         self.config = config
         self.groups = RunningGroups()
         self.reports = NodeReports(loop)
+        self.read_ports = listening.read_ports  # the simulator replaces it
         self.hook_failures: dict[str, int] = {}  # event → how often its hook has failed
 
 

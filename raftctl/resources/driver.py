@@ -8,8 +8,9 @@ from typing import Callable
 
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason, describe
-from raftctl.failover.model import Call, Completed, Emergency, Event, Op
+from raftctl.failover.model import Call, Completed, Emergency, Event, Op, PortsRead
 from raftctl.failover.notify.events import Facts
+from raftctl.resources.context import NodeContext
 from raftctl.resources.lease import LeaseWatch
 from raftctl.util import node_states
 
@@ -67,6 +68,9 @@ class Driver(abc.ABC):
     def check(self, names: tuple[str, ...]) -> None:
         """Keep posting `UnitsChecked` for `names`, which need not be configured, until the next call."""
 
+    def watch_hook_units(self, names: tuple[str, ...]) -> None:
+        """Keep posting `HookUnitsChecked` for `names`, beginning now, until the next call."""
+
     def reload(self) -> None:
         """React to a reload. `NodeContext.config` is already the new configuration."""
 
@@ -78,6 +82,14 @@ class Driver(abc.ABC):
 
     def close(self) -> None:
         """Kill the driver's own processes, because this process is exiting."""
+
+
+def post_ports(context: NodeContext, post: Post) -> bool:
+    """Post `PortsRead` if the listening ports can excuse a failed `follower` hook. Return whether it did."""
+    ports = context.read_ports() if context.config.follower_omits_required else None
+    if ports is not None:
+        post(PortsRead(ports))
+    return ports is not None
 
 
 def stop_facts(lease: LeaseWatch, call: Call) -> Facts:

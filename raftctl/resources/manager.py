@@ -18,7 +18,7 @@ from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.controller import Controller
 from raftctl.failover.journal import encode_journal, parse_journal
-from raftctl.failover.model import Journal, Kind, Now, Report
+from raftctl.failover.model import HookGuard, Journal, Kind, Now, Report, State
 from raftctl.failover.notices import encode_notice
 from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.failover.watchdog import describe_reboot
@@ -37,6 +37,7 @@ from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd.driver import UnitDriver
 from raftctl.resources.systemd.exits import ExitWatch
 from raftctl.resources.systemd.guards import StartFlag
+from raftctl.resources.systemd.hook_flag import HookFlag
 from raftctl.resources.systemd.keeper_file import LeaseFile
 from raftctl.resources.systemd.keeper_renewal import LeaseRenewal
 from raftctl.resources.vip.driver import VipDriver
@@ -100,6 +101,7 @@ class Platform(NamedTuple):
     probe_disk: ProbeDisk = probe_disk
     probe_vips: ProbeVips = probe_vips
     start_flag: Callable[[str], StartFlag] = StartFlag
+    hook_flag: Callable[[NodeConfig], HookFlag] = HookFlag
     lease_file: Callable[[NodeConfig], LeaseFile] = LeaseFile
     arm_watchdog: Callable[[str, int], watchdog_device.ArmedDevice] = watchdog_device.arm
     disarm_watchdog: Callable[[str], None] = watchdog_device.disarm
@@ -151,6 +153,8 @@ class ResourceManager:
         context.reports.add(Report, lambda: self.report)
         self._emergency = self.emergency_type(context, context.config.data_dir, self.post)
         flag = platform.start_flag(context.config.service_name)
+        self._hook_flag = platform.hook_flag(context.config)
+        self._hook_guard = HookGuard.UNDECIDED
         file = platform.database_file(context.loop, context.config.data_dir)
         self.database = DatabaseDriver(
             context, lease, self.post, file, platform.database_exit, self._emergency.refresh
@@ -166,6 +170,10 @@ class ResourceManager:
     def is_busy(self) -> bool:
         """True while an exit would cut short a write, or the cleanup of an interrupted verb."""
         return self.is_saving or self.database.scheduler.is_busy
+
+    def guard_hook_units(self) -> None:
+        """Keep the hook units from starting until the controller has decided. Call before the node starts."""
+        self._warn(self._hook_flag.prepare())
 
     def post(self, event: model.Event) -> None:
         """Step the controller with `event`. An event posted during a step is handled right after it."""
@@ -194,9 +202,14 @@ class ResourceManager:
         self._is_closed = True
         self._emergency.close()
         self._renewal.close()
+        self._warn(self._hook_flag.close())
         self._timer.cancel()
         for driver in self._distinct_drivers():
             driver.close()
+
+    def _warn(self, error: str) -> None:
+        if error:
+            self._context.log.warning("%s", error)
 
     def _distinct_drivers(self) -> list[Driver]:
         return list(dict.fromkeys(self.drivers.values()))
@@ -218,6 +231,7 @@ class ResourceManager:
             # This comes before any start, and before the report that lets a successor trust the lease again.
             self._renewal.follow(self.controller.leased_units)
         report = self.controller.report()
+        self._follow_hook_units(report, is_poll=isinstance(event, model.HookUnitsChecked))
         if report.emergency != self.report.emergency:
             for driver in self._distinct_drivers():
                 driver.on_emergency(report.emergency)
@@ -234,6 +248,18 @@ class ResourceManager:
         for action in actions:
             self._perform(action)
         self._on_step(now, event, actions)
+
+    def _follow_hook_units(self, report: Report, *, is_poll: bool) -> None:
+        is_due = (
+            is_poll or report.hook_guard is not self._hook_guard
+        )  # an operator may have changed the files
+        if is_due and self._has_recovered and report.hook_guard is not HookGuard.UNDECIDED:
+            self._hook_guard = report.hook_guard
+            self._warn(self._hook_flag.set(is_blocked=report.hook_guard is HookGuard.BLOCKED))
+        # A start changes the parts of the units, and a stop makes the poll in progress stale.
+        has_settled = report.state is not self.report.state and report.state in (State.RUNNING, State.STOPPED)
+        if has_settled or report.follower.units != self.report.follower.units:
+            self.drivers[Kind.UNIT].watch_hook_units(report.follower.units)
 
     def _perform(self, action: model.Action) -> None:
         log = self._context.log
@@ -258,6 +284,12 @@ class ResourceManager:
         elif isinstance(action, model.Transition):
             why = f" ({self._explain(action.cause)})" if action.cause else ""
             log.info("resources: %s%s", action.state.value.replace("_", " "), why)
+        elif isinstance(action, model.LogServiceGone):
+            log.warning(
+                "the follower hook has failed, but its service is gone, because port %d has closed; "
+                "failing over, and retrying the hook until it succeeds",
+                action.port,
+            )
         elif isinstance(action, model.LogFailure):
             log.error("%s", describe(action.cause))
             # The script driver records each failed attempt of a hook itself.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftctl.config.schema import HOOK_TIMEOUT_NS, NodeConfig
 from raftctl.failover.database.scheduler import POSITION_TIMEOUT_NS
-from raftctl.failover.follower_hook import identify
+from raftctl.failover.follower_hook import DEADLINE_TENTHS, identify
 from raftctl.failover.model import COMMANDS, DATABASE, FollowerHook, Kind, Resource, Script, Settings
 from raftctl.failover.notify.event_names import FOLLOWER_HOOK, LEADER_HOOK, START_HOOK, STOP_HOOK
 from raftctl.failover.units.stop import DEFAULT_STOP_NS
@@ -18,7 +18,7 @@ HOOK_SERVICE = "leader hook"
 
 def kill_after_ns(takeover_delay_ns: int) -> int:
     """Return the delay from lease expiry to SIGKILL, which must come before a successor starts (P6.4)."""
-    return takeover_delay_ns * 8 // 10
+    return takeover_delay_ns * DEADLINE_TENTHS // 10
 
 
 def configured_resources(node: NodeConfig) -> tuple[Resource, ...]:

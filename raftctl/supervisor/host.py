@@ -90,7 +90,7 @@ class Host:
         self._monitors = Monitors(
             context, self.lease, lambda event: self.resources.post(event), self._starts.on_monitors
         )
-        self._dropins = DropInWatch(context)
+        self._dropins = DropInWatch(context, lambda event: self.resources.post(event))
         self._scripts = self.scripts_type(context)
         self._readiness = self.readiness_type(context)
         self._keeper = self.keeper_type(context, lambda: self.resources.post(Signal.TICK))
@@ -108,6 +108,7 @@ class Host:
         self.resources: ResourceManager = ResourceManager(
             context, self.lease, notify, on_shutdown, self._report_changed, platform, self._starts.observe
         )
+        self.resources.guard_hook_units()
         post = self.resources.post
         self.check = HealthChecks(context, self.lease, post)
         self._followers.append(self.check.follow)  # only now, because creating it causes a report

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from simulation.world import World
 
 HOOKS = "hooked application"
+REVIVED = "systemd has revived a dead service"
 LEAD = "lead command"
 UNIT = "app.service"
 # A reload may add the others.
@@ -59,9 +60,9 @@ class Applications:
         self.check_failed_stops(host)
         own_excuse = host.units[kind].excuse if kind in UNITS else ""
         for other, part in self._running:
-            if other is not host and part in UNITS and other.units[part].cgroup.frozen_at is not None:
+            if other is not host and (unit := other.find_unit(part)) and unit.cgroup.frozen_at is not None:
                 is_unheard = kind in host.emergency.names and not other.emergency.resources
-                cgroup = other.units[part].cgroup
+                cgroup = unit.cgroup
                 if cgroup.overlap != "":
                     cgroup.overlap = own_excuse or "an emergency start was not reported" * is_unheard
             elif other is not host:
@@ -72,6 +73,12 @@ class Applications:
         if (host, kind) not in self._running:
             self._running.append((host, kind))
         self.begun += 1
+
+    def revive(self, host: Host) -> None:
+        """Let systemd restart the service of the hooks. Only its `follower` hook can end the overlap."""
+        self._world.announce(host.name, f"{HOOKS} is revived")
+        host.follower.excuse = REVIVED
+        self._running.append((host, HOOKS))
 
     def check_failed_stops(self, host: Host) -> None:
         """Check, as `host` starts a resource, that no unit with a committed stop failure still runs
@@ -89,6 +96,8 @@ class Applications:
         """
         if kind in other.emergency.names:
             return other.emergency_excuse
+        if kind == HOOKS and other.follower.excuse == REVIVED:
+            return REVIVED
         if kind in UNITS and other.units[kind].excuse:
             return other.units[kind].excuse
         if self.requires_fence(other) or self.requires_fence(host) or self._world.profile.watchdog:
@@ -101,7 +110,7 @@ class Applications:
             return other.follower.excuse
         if kind in UNITS and other.units[kind].survived_stop:
             return "a stop failed before the cluster could record that"
-        if kind in UNITS:
+        if other.find_unit(kind):
             return ""  # systemd enforces the lease, whatever has become of raftctl
         if other.orphan and not other.orphan.in_pause:
             is_covered = host.process in other.orphan.notified and not other.was_halted

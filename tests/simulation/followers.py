@@ -11,6 +11,7 @@ import json
 from typing import TYPE_CHECKING
 
 from raftctl.kv.rules import FOLLOWER_KEY
+from simulation.applications import HOOKS
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -25,6 +26,14 @@ class FollowerFault(enum.Enum):
     FAILS_IF_IDLE = "fails if idle"  # unlike at the standbys' start
 
 
+class Service(enum.Enum):
+    """The state of a service that runs on every host, and whose role the hooks switch."""
+
+    UP = "up"
+    DEAD = "dead"  # its port has closed, and the check and the hooks fail
+    OVERLOADED = "overloaded"  # they fail too, but it keeps its role
+
+
 class Follower:
     """The hook on one host. `excuse` is why the application that runs there may outlast a takeover."""
 
@@ -34,6 +43,22 @@ class Follower:
         self.fault: FollowerFault | None = None
         self.is_optional = False
         self.excuse = ""
+        self.service = Service.UP
+        self._was_primary = False
+
+    def read_ports(self) -> tuple[int, ...]:
+        return (22,) if self.service is Service.DEAD else (22, 6379)
+
+    def set_service(self, service: Service) -> None:
+        """A dead service comes back in the role that it had, until `follower` has succeeded."""
+        host = self._host
+        applications = host.world.applications
+        if service is Service.DEAD and self.service is not Service.DEAD:
+            self._was_primary = applications.runs_at(host, HOOKS)
+            applications.stop(host, HOOKS)
+        elif self.service is Service.DEAD and service is not Service.DEAD and self._was_primary:
+            applications.revive(host)
+        self.service = service
 
     def repair(self) -> None:
         self.fault = None
@@ -50,6 +75,7 @@ class Followers:
         self._profile = world.profile
         rng = world.rng.child("followers")
         self.fails_when_idle = rng.chance(world.profile.fails_when_idle)
+        self.has_unit = rng.child("unit").chance(world.profile.hook_units)
         self.sets_timeout = rng.chance(world.profile.sets_follower_timeout)
 
     def note_start(self, host: Host) -> None:
@@ -58,5 +84,5 @@ class Followers:
         is_slow = profile.default_follower and profile.stop_ms[0] > min(profile.delays_ms)
         stored = host.process.store.get(FOLLOWER_KEY) if host.process else None
         is_timed = stored is not None and bool(json.loads(stored[0])["stops"])
-        is_covered = not is_slow or self.sets_timeout or is_timed
+        is_covered = not is_slow or self.sets_timeout or is_timed or self.has_unit
         host.follower.excuse = "" if is_covered else "the follower hook is slow, and has never been timed"

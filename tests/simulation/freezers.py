@@ -54,6 +54,10 @@ class Cgroup:
     def kill(self) -> None:
         raise AssertionError("the simulated systemd always responds")
 
+    @staticmethod
+    def is_outside(pid: int, cgroup: Cgroup) -> bool:
+        return False
+
     def cpu_ns(self) -> int:
         return 0 if self._unit.is_idle else self._world.now
 

@@ -6,11 +6,11 @@ while raftctl is frozen or dead, but not while the whole host is frozen.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from raftctl.failover.model import DATABASE
-from raftctl.failover.units.keeper_terms import Terms
+from raftctl.failover.units.keeper_terms import WAKING_NS, Terms
 from raftctl.resources.systemd.guards import FlagState
 from simulation.agents import AgentProcess
 
@@ -33,15 +33,20 @@ class Keeper:
         self._rng = host.rng.child("keeper")
         self._terms = Terms()
         self._script: Iterator[int] | None = None
+        self._job: Iterator[int] | None = None  # `end_hooks`
+        self._spare_until_ns = 0
+        self._author: object = None  # stands for the PID in the terms
+        self.stalled_until = 0
 
     def read(self) -> Terms:
         return self._terms
 
     def update(self, before: Terms, terms: Terms) -> None:
         self._terms = terms
-        if terms.groups and not self._script:
+        self._author = self._host.supervisor
+        if terms.is_in_force and not self._script:
             self._script = self._run()
-            self._resume(self._script)
+            self._resume(self._script, self._now_ns)
 
     def write_lease_end(self, end_ns: int) -> None:
         self._terms = self._terms._replace(lease_end_ns=end_ns)
@@ -51,17 +56,24 @@ class Keeper:
 
     def lose_power(self) -> None:
         self._terms = Terms()
-        self._script = None
+        self._script = self._job = None
 
-    def _resume(self, script: Iterator[int]) -> None:
+    def _resume(self, script: Iterator[int], wake_at_ns: int) -> None:
         host = self._host
-        if script is not self._script:
+        if script not in (self._script, self._job):
             return
-        nap_ns = 10 * MS if host.is_suspended or host.is_stopped else next(script, None)
-        if nap_ns is None:
+        if host.is_suspended or host.is_stopped or self._world.now < self.stalled_until:
+            self._world.after(10 * MS, self._resume, script, wake_at_ns)
+            return
+        if self._now_ns > wake_at_ns + WAKING_NS:
+            self._spare_until_ns = self._now_ns + WAKING_NS
+        nap_ns = next(script, None)
+        if nap_ns is not None:
+            self._world.after(
+                int(nap_ns / host.clock.boot_rate) + 1, self._resume, script, self._now_ns + nap_ns
+            )
+        elif script is self._script:
             self._script = None
-        else:
-            self._world.after(int(nap_ns / host.clock.boot_rate) + 1, self._resume, script)
 
     @property
     def _now_ns(self) -> int:
@@ -73,13 +85,13 @@ class Keeper:
 
     @property
     def _is_due(self) -> bool:
-        return bool(self._terms.groups) and self._now_ns >= self._terms.stop_at_ns
+        return self._terms.is_in_force and self._now_ns >= self._terms.stop_at_ns
 
     def _run(self) -> Iterator[int]:
         """Yield each nap. To save events, this ends where the script would only wait for other terms."""
         yield self._rng.between(0, 4 * self._poll_ns)
         stopped = None
-        while (terms := self._terms).groups:
+        while (terms := self._terms).is_in_force:
             times = terms.lease_end_ns, terms.silent_at_ns
             if not self._is_due:
                 yield min(terms.stop_at_ns - self._now_ns, self._poll_ns)
@@ -92,10 +104,14 @@ class Keeper:
                 self._terms = terms._replace(has_expired=True)
                 self._host.flag = FlagState.FORBIDDEN
                 self._demote()
+                self._job = self._end_hooks()
+                self._resume(self._job, self._now_ns)
                 yield from self._stop_in_order()
             elif self._now_ns < terms.kill_at_ns:
                 yield min(terms.kill_at_ns - self._now_ns, self._poll_ns)
-            elif self._kill_all():
+            elif self._now_ns < self._spare_until_ns:
+                yield 100 * MS
+            elif self._kill_all(self._units) and not terms.hooks:
                 return
             else:
                 yield self._poll_ns
@@ -110,9 +126,38 @@ class Keeper:
             self._world.ledger.count("a demotion by the keeper")
             AgentProcess(database, database.demote(is_planned=False), lambda outcome: None)
 
-    def _kill_all(self) -> bool:
+    def _end_hooks(self) -> Iterator[int]:
+        host = self._host
+        was_killed = was_stopped = False
+        while (hooks := self._terms.hooks) and self._is_due and host.flag is not FlagState.DETACHED:
+            now_ns = self._now_ns
+            stop_at_ns = self._terms.stop_at_ns
+            late_at_ns = self._terms.lease_end_ns + hooks.kill_after_ns
+            is_late = now_ns >= late_at_ns
+            if now_ns < self._spare_until_ns or (hooks.units and is_late and not self._kill_all(hooks.units)):
+                pass
+            elif not was_killed and now_ns >= stop_at_ns + hooks.grace_ns:
+                was_killed = True
+                if host.supervisor and host.supervisor is self._author:
+                    self._check_kill()
+                    host.kill_service()
+            elif was_killed and (is_late or not hooks.units):
+                return
+            elif hooks.units and not was_stopped and now_ns >= (stop_at_ns + late_at_ns) // 2:
+                was_stopped = True
+                self._unit(*hooks.units).stop()
+            yield 100 * MS
+
+    def _check_kill(self) -> None:
+        host = self._host
+        if not host.is_halted or host.emergency.is_declared:
+            self._world.fail("P6.19: the keeper kills a live supervisor, or in an emergency", host.name)
+        if host.has_journaled_pause and self._world.pauses.is_on:
+            self._world.fail("P6.10: the keeper kills raftctl in a pause", host.name)
+
+    def _kill_all(self, names: Sequence[str]) -> bool:
         """Return True if the units were down already."""
-        units = [self._unit(name) for name in self._units]
+        units = [self._unit(name) for name in names]
         were_down = all(unit.status.is_down for unit in units)
         for unit in units:
             if unit.status.phase != "stop-post":
@@ -120,11 +165,16 @@ class Keeper:
             unit.stop()
         return were_down
 
+    @property
+    def _are_hook_units_late(self) -> bool:
+        hooks = self._terms.hooks
+        return bool(hooks and hooks.units) and self._now_ns >= self._terms.lease_end_ns + hooks.kill_after_ns
+
     def _check_need(self) -> None:
         """Check that the keeper does not go ahead of a supervisor that has been running all along."""
         host = self._host
         was_away = host.is_halted or host.resumed_at or not host.supervisor_alive
-        if not was_away and self._now_ns < self._terms.kill_at_ns:
+        if not was_away and self._now_ns < self._terms.kill_at_ns and not self._are_hook_units_late:
             self._world.fail("P6.4: the keeper stops the units of a live supervisor", host.name)
 
     def _stop_in_order(self) -> Iterator[int]:
@@ -139,4 +189,4 @@ class Keeper:
     def _unit(self, name: str) -> Unit:
         if self._host.has_journaled_pause and self._world.pauses.is_on:
             self._world.fail("P6.10: the keeper stops a unit in a pause", self._host.name)
-        return self._host.units[name]
+        return self._host.find_unit(name)

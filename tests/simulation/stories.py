@@ -25,7 +25,7 @@ from raftctl.util.quantities import SECOND
 from simulation import emergencies, shutdowns
 from simulation.applications import HOOKS, LEAD, UNIT, UNITS
 from simulation.databases import ENGINES, Database
-from simulation.followers import FollowerFault
+from simulation.followers import FollowerFault, Service
 from simulation.hosts import Host
 from simulation.profiles import FAST_TIMING, MS, Profile
 from simulation.rng import Rng
@@ -58,6 +58,7 @@ _OPTIONS: dict[str, dict] = {
     "required-fence-on-h1": {"fences": True, "required_fence": 1.0, "optional_fence_on": ("h2", "h3")},
     "required-follower": {"required_follower": True},
     "default-follower": {"default_follower": True},
+    "hook-unit": {"hook_units": 1.0, "default_follower": True},
     "follower-timeout": {"sets_follower_timeout": 1.0},
     "idle-failures": {"fails_when_idle": 1.0},
     "watchdog": {"watchdog": Resets.ALLOWED},
@@ -327,6 +328,12 @@ SENTENCES: dict[str, Callable[..., object]] = {
         host.follower, "fault", FollowerFault.FAILS_IF_IDLE
     ),
     "the hooked application crashes on HOST": lambda host: host.world.applications.stop(host, HOOKS),
+    "the service dies on HOST": lambda host: host.follower.set_service(Service.DEAD),
+    "the service refuses clients on HOST": lambda host: host.follower.set_service(Service.OVERLOADED),
+    "the service works again on HOST": lambda host: host.follower.set_service(Service.UP),
+    "a package upgrade restarts the unit of the hooks on HOST": lambda host: host.hook_unit.start_by_hand(),
+    "HOST stall for N s": Host.stall,
+    "the unit removes a file after its stop on HOST": _set("shape", Shape.TIDY, of_unit=True),
     "HOST begins to reboot": _stay_down(lambda host: host.stop(Reason.HOST_REBOOT)),
     "operator repairs the follower hook on HOST": lambda host: host.follower.repair(),
     "operator makes the follower hook optional on HOST": lambda host: host.follower.make_optional(),

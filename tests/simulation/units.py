@@ -33,6 +33,7 @@ class Shape(enum.Enum):
     """Where a unit's application runs."""
 
     PLAIN = "plain"  # in its main process
+    TIDY = "tidy"  # likewise, and ExecStopPost= removes a file
     CONTAINER = "container"  # outside the unit, until ExecStopPost= removes it
     JOBS = "jobs"  # in processes that KillMode=process spares
 
@@ -40,6 +41,7 @@ class Shape(enum.Enum):
 _PROPERTIES: dict[Shape, dict[str, object]] = {
     Shape.PLAIN: {},
     Shape.CONTAINER: {"remains_after_exit": True, "cleanup": CleanupState.OK},
+    Shape.TIDY: {"cleanup": CleanupState.OK, "only_tidies": True, "main_pid": 1, "has_restart_policy": True},
     Shape.JOBS: {"kill_mode": "process"},
 }
 
@@ -80,10 +82,10 @@ def systemctl(host: Host, argv: Sequence[str], on_line: Callable[[UnitStatus | s
     names = argv[argv.index("--") + 1 :]
     if "show" in argv:
         for name in names:
-            on_line(host.units[name].status if name in host.units else _INACTIVE)
+            on_line(unit.status if (unit := host.find_unit(name)) else _INACTIVE)
         return host.unit.latency_ns()
     (name,) = names
-    return host.units[name].execute(argv)
+    return host.find_unit(name).execute(argv)
 
 
 class Unit:
@@ -116,6 +118,10 @@ class Unit:
     @property
     def is_running(self) -> bool:
         return self._applications.runs_at(self._host, self._name)
+
+    @property
+    def may_start(self) -> bool:
+        return self._host.may_start_units
 
     @property
     def status(self) -> UnitStatus:
@@ -198,7 +204,7 @@ class Unit:
 
     def start(self, excuse: str = "") -> int:
         """Start the unit if its drop-in allows that, and return how many ns the start takes."""
-        if not (self._host.may_start_units or excuse):
+        if not (self.may_start or excuse):
             self._world.announce(self._host.name, f"systemd skips the start of {self._name}")
             self._status = self._status._replace(conditions_met=False)
             return 0

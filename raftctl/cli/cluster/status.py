@@ -175,9 +175,10 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
         yield "store", f"{used} bytes of {render_size(limit)} ({100 * used // limit}%){keys}"
     yield from (("VIP", text) for text in summary.vips(status.members))
     yield from summary.database_notes(status.members)
-    drained = [row.name for row in status.members if row.report and row.report.drained]
-    if drained:
-        yield "drained", f"{', '.join(drained)}; to let one lead again, run: raftctl undrain NAME"
+    if drained := [row for row in status.members if row.report and row.report.drained]:
+        is_held = any(row.resources.is_follower_unconfirmed for row in drained)
+        hint = "" if is_held else "; to let one lead again, run: raftctl undrain NAME"
+        yield "drained", ", ".join(row.name for row in drained) + hint
     change = status.leader_change
     if change and change.former:
         when = ", at" if change.cause_time else "; new leader elected at"

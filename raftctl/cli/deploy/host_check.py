@@ -246,7 +246,11 @@ def _check(
     if status:
         apply.check_edit(loaded, edit, status)
         reload_check.require_usable(service, [reload_check.EditedNode(node, edit, ())])
-    findings = rules.examine(service, [node], {*stops, DefectKind.HAZARD, DefectKind.FILE_TEMPORARY})
+    findings = rules.examine(
+        service,
+        [node],
+        {*stops, DefectKind.HAZARD, DefectKind.FILE_TEMPORARY, DefectKind.SCRIPT_OUTSIDE_PATH},
+    )
     findings = [each._replace(key=_unstage(each.key)) for each in findings]
     rules.refuse(findings, stops)
     _, unit = installed_unit.find_unit(DEFAULT_CONFIG)

@@ -1,4 +1,4 @@
-"""Writes and removes the drop-ins of the units in `services` (P6.7).
+"""Writes and removes the drop-ins of the units in `services` (P6.7) and of the hook units (P6.19).
 
 `raftctl.resources.systemd.dropins` decides which there should be, and what they say.
 
@@ -32,7 +32,7 @@ from raftctl.config.running import require_same_file
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.preflight import disk_check
-from raftctl.resources.systemd import dropins, guards
+from raftctl.resources.systemd import dropins, guards, hook_units
 from raftctl.resources.systemd.systemctl import find_linked_file
 from raftctl.storage.datadir import read_journal
 from raftctl.util.errors import RaftctlError
@@ -107,24 +107,34 @@ def plan_dropins(
     journal says which those are.
     """
     installed = dropins.read_installed(host.units, loaded.service_name)
+    for_hooks = dropins.read_installed(host.units, loaded.service_name, for_hooks=True)
     services: Sequence[str] = ()
+    node = None
     if unit_file.supports_dropins(unit_text, loaded.service_name):
         _, address = split_origin(origin_of(unit_text))
         node = pick(loaded, address) if address else loaded.nodes[0]
         if running is None:
             journal = peek_journal(read_journal(node.data_dir))
-            running = [each.name for each in journal.resources if each.traits.is_systemd_unit]
+            running = [
+                each.name
+                for each in journal.resources
+                if each.traits.is_systemd_unit and each.name not in journal.follower.units
+            ]
         services = (*node.services, *(unit for unit in running if unit not in node.services))
     with failure_as_warning():
         managed = dropins.find_managed(loaded.service_name, services, tuple(installed))
-        wanted = dropins.render_all(loaded.service_name, managed)
+        wanted = {
+            **(dropins.render_for_hooks(node, hook_units.read(node), for_hooks) if node else {}),
+            **dropins.render_all(loaded.service_name, managed),
+        }
+        present = {**for_hooks, **installed}
         return {
             **dropins.plan_disabling(host.units, services, managed, tuple(installed)),
             **dropins.plan_pins(host.units, loaded.service_name, services, managed),
             **{
                 dropins.path_of(host.units, unit): wanted.get(unit, "")
-                for unit in {**wanted, **installed}
-                if wanted.get(unit) != installed.get(unit)
+                for unit in {**wanted, **present}
+                if wanted.get(unit) != present.get(unit)
             },
         }
     return {}
@@ -172,9 +182,15 @@ def report_dropins(changes: dict[str, str]) -> None:
             output.report(f"{path}: removed")
 
 
+def find_guarded(host: SystemdHost, service_name: str) -> list[str]:
+    """Return the units that have a drop-in, for `services` or for the hooks."""
+    kinds = (dropins.read_installed(host.units, service_name, for_hooks=each) for each in (False, True))
+    return [unit for installed in kinds for unit in installed]
+
+
 def release_units(host: SystemdHost, service_name: str) -> None:
     """Disable the managed units, so that they do not start on every host at boot, and remove the drop-ins."""
-    units = list(dropins.read_installed(host.units, service_name))
+    units = find_guarded(host, service_name)
     for unit in find_enabled(host, units):
         _disable(host, unit)
         output.report(f"{unit}: disabled, so that it does not start on every host at boot")

@@ -9,6 +9,7 @@ import os
 from collections.abc import Sequence
 
 from raftctl.cli.install.mailers import runs_mailer
+from raftctl.config.interpreter import NODE_SUFFIXES
 from raftctl.config.schema import NodeConfig
 from raftctl.util.fs import is_below
 
@@ -65,7 +66,7 @@ def build(nodes: Sequence[NodeConfig], files: Sequence[str], *, is_root: bool) -
     scripts = [arg for node in nodes for _, script in node.scripts for arg in script.argv]
     at_home, temporary = (_below([*files, *scripts], directories) for directories in (_HOMES, _TEMPORARY))
     # Node.js generates machine code at run time.
-    uses_jit = any(arg.endswith(".js") or os.path.basename(arg) in _NODE for arg in scripts)
+    uses_jit = any(arg.endswith(NODE_SUFFIXES) or os.path.basename(arg) in _NODE for arg in scripts)
     moves_addresses = any(node.virtual_addresses for node in nodes) or (is_root and scripts)
     ports = [
         port

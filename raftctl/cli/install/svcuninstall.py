@@ -62,7 +62,7 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
     if options.dry_run:
         for name in units:
             output.line(shlex.join([*host.systemctl, "disable", "--now", name]))
-            managed = list(dropins.read_installed(host.units, name.removesuffix(".service")))
+            managed = dropin_files.find_guarded(host, name.removesuffix(".service"))
             paths = [dropins.path_of(host.units, unit) for unit in managed]
             for unit in dropin_files.find_enabled(host, managed):
                 output.line(shlex.join([*host.systemctl, "disable", unit]))
@@ -148,7 +148,7 @@ def _refuse_unmanaged(units: dict[str, str]) -> None:
 def _refuse_frozen(host: SystemdHost, units: dict[str, str]) -> None:
     """Raise `NotAllowed` if a listed unit is frozen in its stop, because stopping raftctl would kill it."""
     for name in units:
-        for unit in dropins.read_installed(host.units, name.removesuffix(".service")):
+        for unit in dropin_files.find_guarded(host, name.removesuffix(".service")):
             cgroup = call_systemctl(host, ["show", "--property=ControlGroup", "--value", "--", unit]).stdout
             if cgroup.strip() and freezer.find_frozen(cgroup.strip()):
                 raise NotAllowed(

@@ -48,7 +48,7 @@ _SUCCESSOR_POLL_NS = 250_000_000
 _PROMOTION_POLL_NS = 50_000_000
 # The minimum interval between health-based switchovers, in case one is aborted.
 _SWITCHOVER_RETRY_NS = 2_000_000_000
-# How long the only host with a running copy waits to be made the first leader. Its checks must pass first.
+# How long the only host with a running copy waits to be made the leader. Its checks must pass first.
 _HANDOVER_NS = 15_000_000_000
 
 _PENALTIES = {eligibility: penalty for penalty, eligibility in enumerate(Eligibility)}
@@ -289,6 +289,8 @@ class LeaderRole:
         self.is_last_host = core.role == LEADER and not core.may_have_successor(now, _KEEPS_FAILING)
         if core.role != LEADER or self._pauses.is_on_or_proposed(self._pause) or report is None:
             return None
+        if report.emergency.resources and report.eligibility is Eligibility.DEGRADED:
+            return None  # a successor would hand back; once they are adopted, they can stop in order
         if report.down_cause:
             cause = report.down_cause
             successor = core.best_successor(now, _KEEPS_FAILING)
@@ -304,24 +306,34 @@ class LeaderRole:
         return now.plus(_SUCCESSOR_POLL_NS)
 
     def _hand_over(self, now: Instant) -> Instant | None:
-        """Before the first record, move the leadership to a host that already runs the units (P6.16).
+        """Before this term's record, move the leadership to a host that runs the units (P6.14, P6.16).
 
         That saves a restart, and that host has the data. Return when to call again, or None.
         """
         report = self._takeover.local_report
         core = self._core
         self._awaits_leadership = False
-        if self._record.index or report is None:
+        record = self._record
+        # With a database, the promotion check decides by the data instead.
+        is_decided = (
+            self._promotions.has_database or self.is_paused or self._takeover.has_begun(record, core.term)
+        )
+        if report is None or (record.index and is_decided):
+            self._yield_at = None
             return None
-        duplicates = self._takeover.find_duplicates(now)
+        duplicates = self._takeover.find_duplicates(now, record)
         if report.emergency.resources:
             leader = core.view().leader
             if leader is None or leader == self._own or core.why_ineligible(leader):
                 self._yield_at = None
                 return None
             self._yield_at = self._yield_at or now.plus(_HANDOVER_NS)
-            self._awaits_leadership = leader not in duplicates and not now.reached(self._yield_at)
+            may_lead = not record.index or self._may_soon_lead(report)
+            self._awaits_leadership = (
+                may_lead and leader not in duplicates and not now.reached(self._yield_at)
+            )
             return now.plus(_SUCCESSOR_POLL_NS) if self._awaits_leadership else None
+        self._yield_at = None
         if core.role != LEADER or not duplicates or not self._is_current or self._switchovers.is_busy:
             return None
         ready = [each for each in duplicates if core.why_no_transfer(now, each) is None]
@@ -329,6 +341,12 @@ class LeaderRole:
             self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
             self._switchovers.request(0, ready[0], f"{self._name(ready[0])} already runs the services", None)
         return now.plus(_SUCCESSOR_POLL_NS)
+
+    def _may_soon_lead(self, report: Report) -> bool:
+        """Return True if this host is eligible, or only has yet to finish its first checks."""
+        is_checking = all(each.reason is Reason.CHECK_PENDING for each in report.problems)
+        is_eligible = self._rate().may_lead or (is_checking and report.eligibility is Eligibility.UNHEALTHY)
+        return is_eligible and not (self.is_drained or self._core.is_witness(self._own))
 
     def hand_back(self, now: Instant, instance: Instance, body: bytes) -> None:
         """Handle a FROZEN frame (`handback.py`); may raise `ProtocolError`."""

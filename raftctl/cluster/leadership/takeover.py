@@ -738,9 +738,14 @@ class Takeover:
             return []
         return [Hold(HoldReason.UNHEARD, leadership.unheard, until)]
 
-    def find_duplicates(self, now: Instant) -> list[Instance]:
-        """Return the other hosts that report running resources."""
-        return [each for each, remote in self._remote.items() if not now.reached(remote.until)]
+    def find_duplicates(self, now: Instant, record: Record) -> list[Instance]:
+        """Return the other hosts that report running resources outside any record up to `record`."""
+        heard = (each for each in self._remote.items() if not now.reached(each[1].until))
+        return [instance for instance, remote in heard if remote.record > record.index]
+
+    def has_begun(self, record: Record, term: int) -> bool:
+        """Return True if the leader of `term` has opened a record, or is this host and runs its resources."""
+        return record.term == term or self._opens(record, term) or self._started_term == term
 
     def _has_started(self, record: Record) -> bool:
         """Return True if this leader has opened `record`, or its resources under it are still intact."""

@@ -1,1 +1,5 @@
-"""What the results of health checks and monitors mean: their `verdict`, `monitors`, and `trials`."""
+"""What the results of health checks and monitors mean.
+
+- `verdict`, `monitors`, `trials`: when a result counts
+- `listeners`: whether a service that fails them is gone
+"""

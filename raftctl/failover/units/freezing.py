@@ -86,7 +86,8 @@ def find_obstacle(group: Statuses) -> str:
         if name.endswith(".service") and status.active is Activity.DEACTIVATING and not status.cgroup:
             return f"{name} has no control group"
         # These commands may be what stops a container, or releases a disk.
-        if status.cleanup is not CleanupState.NONE:
+        is_tidy = status.only_tidies and (status.main_pid or status.phase == "stop-post")
+        if status.cleanup is not CleanupState.NONE and not is_tidy:
             return f"{name} has an ExecStopPost= command"
         if status.remains_after_exit and status.has_stop_command and not status.main_pid:
             return f"only ExecStop= stops {name}"

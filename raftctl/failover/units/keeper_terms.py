@@ -14,6 +14,9 @@ instruction.
    frozen for long without a supervisor.
 4. If the supervisor falls silent, the keeper marks the terms, stops the units in order, and kills them at the
    deadline. A supervisor that finds the mark treats it as the end of the lease, even if that is valid again.
+5. Only raftctl can run the `follower` hook or end a `lead` command. So the keeper kills a silent supervisor
+   that owes either, and systemd runs `after-stop`. If that is silent too, the keeper stops the hook units.
+6. A keeper that has overslept has woken with the rest of the host, and kills nothing for `WAKING_NS`.
 
 Times are nanoseconds of CLOCK_BOOTTIME, which includes a suspend.
 """
@@ -34,23 +37,40 @@ _SHORTEST_RENEWAL_NS = 10 * MILLISECOND
 _LONGEST_PATIENCE_NS = SECOND
 # Frozen units do no harm, and a busy host may stall the supervisor at some time during a long outage.
 FROZEN_PATIENCE_NS = 5 * SECOND
+WAKING_NS = SECOND
+# A stop that has begun goes on without the supervisor, so a short stall is no reason to interrupt it.
+STOPPING_GRACE_NS = SECOND
+
+
+class HookTerms(NamedTuple):
+    """What the keeper does for the hooks and the `lead` commands."""
+
+    grace_ns: int
+    """How long after `Terms.stop_at_ns` it kills the supervisor `pid`."""
+    kill_after_ns: int = 0
+    units: tuple[str, ...] = ()
+    """The hook units and their parts, which have this long after the end of the lease."""
+    pid: int = 0
 
 
 class LeasedUnits(NamedTuple):
     """The listed units that depend on the lease, in stop order, and their deadline after its end.
 
     The last name may be `DATABASE`, which the keeper demotes at once. `are_halted`: the controller has asked
-    for each to be killed, frozen or demoted. `are_frozen`: all are frozen.
+    for each to be killed, frozen or demoted. `are_frozen`: all are frozen, and so are the hook units.
+    `hooks` has neither parts nor a `pid` yet, and `are_hook_units_halted` is like `are_halted`.
     """
 
     names: tuple[str, ...]
     kill_after_ns: int
     are_halted: bool = False
     are_frozen: bool = False
+    hooks: HookTerms | None = None
+    are_hook_units_halted: bool = True
 
 
 class Terms(NamedTuple):
-    """What the keeper enforces. Without `groups`, it does nothing."""
+    """What the keeper enforces. Without `groups` or `hooks`, it does nothing."""
 
     lease_end_ns: int = 0
     silent_at_ns: int = 0
@@ -60,6 +80,11 @@ class Terms(NamedTuple):
     """Each listed unit followed by its parts, in stop order."""
     has_expired: bool = False
     """The keeper has begun to stop the units."""
+    hooks: HookTerms | None = None
+
+    @property
+    def is_in_force(self) -> bool:
+        return bool(self.groups or self.hooks)
 
     @property
     def patience_ns(self) -> int:
@@ -96,19 +121,31 @@ def lease_end_ns(now_ns: int, lease_ns: int, written_ns: int, lag_ns: int) -> in
 
 
 def renew(
-    before: Terms, now_ns: int, lease_ns: int, units: LeasedUnits, known: dict[str, tuple[str, ...]]
+    before: Terms,
+    now_ns: int,
+    lease_ns: int,
+    units: LeasedUnits,
+    known: dict[str, tuple[str, ...]],
+    pid: int = 0,
 ) -> Terms:
     """Return the terms that replace `before`, which may be those of a supervisor that has died.
 
-    `known` has the result of `names_in_group` for the units that this process has queried.
+    `known` has the result of `names_in_group` for the units that this process, `pid`, has queried.
     """
     groups = {**{group[0]: group for group in before.groups}, **known}
     # A stop that begins without terms, such as one after a pause, has the whole time.
-    written_ns = before.lease_end_ns if before.groups or lease_ns else now_ns
+    written_ns = before.lease_end_ns if before.is_in_force or lease_ns else now_ns
+    hooks = units.hooks
+    if hooks:
+        # Until its first poll, `after-stop` knows the parts only from the terms.
+        earlier = before.hooks.units if before.hooks and hooks.units and not known else ()
+        parts = (part for name in hooks.units for part in known.get(name, (name,)))
+        hooks = hooks._replace(units=tuple(dict.fromkeys((*earlier, *parts))), pid=pid)
     terms = Terms(
         lease_end_ns(now_ns, lease_ns, written_ns, _LAG_NS),
         kill_after_ns=units.kill_after_ns,
         groups=tuple(groups.get(name, (name,)) for name in units.names),
+        hooks=hooks,
     )
     if lease_ns:
         return terms._replace(silent_at_ns=now_ns + _after_stop_ns(terms))
@@ -116,6 +153,8 @@ def renew(
         return terms._replace(silent_at_ns=now_ns + FROZEN_PATIENCE_NS)
     # `after-stop` counts its own deadline from its start, which may be seconds after the end of the lease.
     alive_ns = now_ns if units.are_halted else min(now_ns, terms.kill_at_ns)
+    if hooks and not units.are_hook_units_halted:
+        alive_ns = min(alive_ns, terms.lease_end_ns + hooks.kill_after_ns)
     return terms._replace(silent_at_ns=alive_ns + terms.patience_ns)
 
 

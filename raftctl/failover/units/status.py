@@ -78,6 +78,8 @@ class UnitStatus(NamedTuple):
     stop_command_incomplete: bool = False
     """The unit has an ExecStop= command that is not known to have succeeded."""
     cleanup: CleanupState = CleanupState.NONE
+    only_tidies: bool = False
+    """Each command of the cleanup does no more than remove or touch files."""
     start_began_ns: int = 0
     stop_began_ns: int = 0
     """When the unit last left the active state."""

@@ -30,6 +30,7 @@ from raftctl.resources.process import HookProcess, Outcome, resolve
 from raftctl.resources.settings import kill_after_ns
 from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.guards import FlagState
+from raftctl.resources.systemd.hook_flag import is_root_service
 from raftctl.resources.systemd.keeper_file import LeaseFile
 from raftctl.resources.systemd.systemctl import RESPONSE_TIMEOUT_NS
 from raftctl.storage.incidents import Incidents
@@ -106,7 +107,7 @@ def demote_script(node: NodeConfig, agent: Script) -> str:
 
 
 class KeeperUnit:
-    """Keeps the keeper running on a host with units or a database, and reports if it cannot.
+    """Keeps the keeper running on a host that runs more than VIPs, and reports if it cannot.
 
     Units start without it too: it guards against a rare fault, and must not cause an outage itself.
     `on_created` is called when there are new, empty terms. Runs on the event loop.
@@ -119,6 +120,8 @@ class KeeperUnit:
         self._file = LeaseFile(context.config)
         self._pipe = os.path.join(self._file.directory, "alive")
         self._script = read_script()  # now, because an upgrade may replace the program's file
+        self._is_root_service = is_root_service(context.config)
+        self._is_current = False  # whether the running keeper is known to have `_script`
         self._timer = Timer()
         self._process: HookProcess | None = None
         self._failure = ""  # why the keeper is not running, if the next check finds that
@@ -130,7 +133,8 @@ class KeeperUnit:
 
     def follow(self, report: Report) -> None:
         """Start the keeper as soon as it may be needed, so that no failover has to."""
-        is_needed = report.units or self._context.config.replication
+        has_processes = self._is_root_service and (report.follower.checksum or report.has_commands)
+        is_needed = report.units or self._context.config.replication or has_processes
         if is_needed and not self._timer.is_set and guards.is_in_use(self._service):
             self._timer = self._context.loop.after(0, self._check)
 
@@ -157,6 +161,8 @@ class KeeperUnit:
             self._report(self._failure or self._demote_error)
             if not (self._is_running() or self._process):
                 self._start()
+            elif not (self._is_current or self._process):
+                self._replace_if_outdated()
         except OSError as error:
             self._report(f"cannot write to {self._file.directory}: {reason(error)}")
 
@@ -189,6 +195,22 @@ class KeeperUnit:
             return False
         return True
 
+    def _replace_if_outdated(self) -> None:
+        """Stop a keeper that another release has started, which may not understand the terms."""
+
+        def finished(outcome: Outcome) -> None:
+            self._process = None
+            self._timer.cancel()
+            self._check()
+
+        self._is_current = True
+        with open(os.path.join(self._file.directory, "keeper.sh"), "rb") as file:
+            if file.read() == self._script:
+                return
+        self._process = HookProcess(self._context.loop, lambda line: None, finished)
+        command = "systemctl", "--no-ask-password", "stop", "--", unit_name(self._service)
+        self._process.start_program(command, inherited_environment(os.environ), RESPONSE_TIMEOUT_NS)
+
     def _start(self) -> None:
         def finished(outcome: Outcome) -> None:
             self._process = None
@@ -196,6 +218,7 @@ class KeeperUnit:
                 self._failure = f"systemd-run has failed: {outcome.line or outcome.text}"
 
         self._failure = "it has exited"
+        self._is_current = True
         with contextlib.suppress(FileExistsError):
             os.mkfifo(self._pipe, 0o600)
         path = os.path.join(self._file.directory, "keeper.sh")

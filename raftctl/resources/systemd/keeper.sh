@@ -7,14 +7,19 @@ set -fu
 : "$SERVICE" "$KILLED" "$KEEPER_LEASED_SIZE" "$KEEPER_DATABASE" "$KEEPER_DEMOTE" "$KEEPER_KILL_REASON"
 exec 3<> alive
 BUSY=activating,active,reloading,deactivating
+WAKING=100
+wake_at='' spare_until=0
 
 seconds() { seconds=$(($1 / 100)).$(($1 / 10 % 10))$(($1 % 10)); }
-nap() { seconds "$1"; sleep "$seconds" || exit; }
+nap() { wake_at=$((now + $1)); seconds "$1"; sleep "$seconds" || exit; }
 
 load() {
     # A container may fake /proc/uptime, but not the start time of a new process. The clock is read first, so
     # that a stall of this script cannot make the terms look old.
     now=$(read -r stat < /proc/self/stat && set -- $stat && echo "${22}") || exit
+    # If this script has overslept, the whole host has stalled. raftctl wakes now too, and does less harm.
+    [ "$now" -le $((${wake_at:-$now} + WAKING)) ] || spare_until=$((now + WAKING))
+    wake_at=$now
     line='' again=-
     until [ "$line" = "$again" ]; do  # a write may tear what is read
         again=$line
@@ -22,7 +27,7 @@ load() {
         { read -r line; read -r first; } < terms
     done
     set -- $line
-    times="$2 $3"
+    times="$2 $3" lease_end=$2
     poll=$(($4 < 40 ? 10 : $4 > 240 ? 60 : $4 / 4))
     stop_at=$(($2 + $5 > $3 ? $2 + $5 : $3))
     kill_at=$(($2 + $4 > $3 ? $2 + $4 : $3))
@@ -33,7 +38,7 @@ is_due() { [ -n "$first" ] && [ "$now" -ge "$stop_at" ]; }
 # Any other flag belongs to a pause or an emergency start.
 is_leased() { [ ! -e ../allow-start ] || [ "$(stat -c %s ../allow-start)" = "$KEEPER_LEASED_SIZE" ]; }
 
-groups() { sed -e 1d -e '/^$/,$d' -e "/^$KEEPER_DATABASE\$/d" terms; }
+groups() { sed -e 1d -e '/^$/,$d' -e "/^$KEEPER_DATABASE\$/d" -e '/^hooks /d' terms; }
 
 # This does not wait for the units, as no later moment is sure to be in time. Its output goes through a pipe,
 # so that a stuck journal cannot block it.
@@ -75,8 +80,8 @@ kill_units() {
 
 # Succeeds once the units are down. Killing umount or ExecStopPost= would leave behind what they remove.
 kill_all() {
-    units=$(groups)
-    [ -n "$units" ] || return
+    units=$1
+    [ -n "$units" ] || return 0
     busy=$(systemctl list-units --plain --no-legend --full --state=$BUSY -- $units) || return
     cleaning=$(echo "$busy" | while read -r unit _ _ state _; do
         [ "$state" != stop-post ] || printf ' %s ' "$unit"
@@ -90,6 +95,33 @@ kill_all() {
     [ $# = 0 ] || kill_units "$KEEPER_KILL_REASON" "$@"
     systemctl stop --no-block --job-mode=ignore-dependencies -- $units
     [ -z "$busy" ]
+}
+
+# Once the supervisor is killed, systemd runs `after-stop`, which runs the follower hook, ends the lead
+# commands and renews the terms. It gets half of the hook units' time before this stops them.
+end_hooks() {
+    was_killed='' was_stopped=''
+    # shellcheck disable=SC2046  # the line is split into words
+    while load && is_due && is_leased && set -- $(sed -n -e '/^$/q' -e 's/^hooks //p' terms) && [ $# -ge 3 ]; do
+        pid=$1 end_at=$((stop_at + $2)) late_at=$((lease_end + $3))
+        shift 3
+        if [ "$now" -lt "$spare_until" ]; then
+            nap 10
+        elif [ $# != 0 ] && [ "$now" -ge "$late_at" ] && ! kill_all "$*"; then
+            nap 10
+        elif [ -z "$was_killed" ] && [ "$now" -ge "$end_at" ]; then
+            was_killed=1
+            [ "$(systemctl show --property=MainPID --value -- "$SERVICE")" != "$pid" ] ||
+                systemctl kill --kill-who=main --signal=KILL -- "$SERVICE"
+        elif [ -n "$was_killed" ] && { [ $# = 0 ] || [ "$now" -ge "$late_at" ]; }; then
+            return
+        elif [ $# != 0 ] && [ -z "$was_stopped" ] && [ "$now" -ge $(((stop_at + late_at) / 2)) ]; then
+            was_stopped=1
+            systemctl stop --no-block -- "$@"
+        else
+            nap 10
+        fi
+    done
 }
 
 stopped='' finished='' recorded=''
@@ -106,12 +138,15 @@ while load; do
         printf 1 1<> terms
         rm -f ../allow-start
         demote &
+        end_hooks &
         # The journal may be as stuck as raftctl is.
         echo "<4>the lease has ended, and $SERVICE has not stopped its units; stopping them" &
-        [ "$now" -ge "$kill_at" ] || stop_in_order
+        [ "$now" -ge "$kill_at" ] || { stop_in_order; wake_at=$kill_at; }
     elif [ "$now" -lt "$kill_at" ]; then
         nap $((kill_at - now < poll ? kill_at - now : poll))
-    elif kill_all; then
+    elif [ "$now" -lt "$spare_until" ]; then
+        nap 10
+    elif kill_all "$(groups)"; then
         finished=$times
     else
         nap "$poll"

@@ -8,10 +8,11 @@ an empty one:
     app.service
     postgresql.service postgresql@15-main.service
     replication
+    hooks PID GRACE KILL_AFTER feeds.service
 
-The last of these stands for the primary role of a database.
-Times are in hundredths of a second, as in /proc/PID/stat. A keeper outlives an upgrade, so another layout
-needs another name.
+The last two stand for the primary role of a database, and for the `HookTerms`.
+Times are in hundredths of a second, as in /proc/PID/stat. A keeper can outlive a rollback, so it must
+understand the terms of the previous release.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ import logging
 import os
 
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.units.keeper_terms import Terms, lease_end_ns
+from raftctl.failover.units.keeper_terms import HookTerms, Terms, lease_end_ns
 from raftctl.resources.systemd import guards
 from raftctl.util.fs import reason
 from raftctl.util.quantities import MILLISECOND
 
 _TICK_NS = 10 * MILLISECOND
+_HOOKS = "hooks"
 _WIDTH = 15
 _LEASE_END_AT = 2
 _TIMES_AT = _LEASE_END_AT + _WIDTH + 1
@@ -40,6 +42,19 @@ def _columns(*times_ns: int) -> bytes:
 
 def _times(terms: Terms) -> bytes:
     return _columns(terms.silent_at_ns, terms.kill_after_ns, terms.patience_ns)
+
+
+def _rows(terms: Terms) -> bytes:
+    rows = [" ".join(group) for group in terms.groups]
+    if hooks := terms.hooks:
+        times = _columns(hooks.grace_ns, hooks.kill_after_ns).decode().split()
+        rows.append(" ".join((_HOOKS, str(hooks.pid), *times, *hooks.units)))
+    return "".join(f"{row}\n" for row in (*rows, "")).encode()
+
+
+def _parse_hooks(row: tuple[str, ...]) -> HookTerms:
+    pid, grace, kill_after = map(int, row[1:4])
+    return HookTerms(grace * _TICK_NS, kill_after * _TICK_NS, row[4:], pid)
 
 
 class LeaseFile:
@@ -64,10 +79,13 @@ class LeaseFile:
             with open(self.path, encoding="utf-8") as file:
                 first, *lines = file.read().split("\n")
             expired, lease_end, silent_at, kill_after, _ = map(int, first.split())
+            rows = tuple(itertools.takewhile(bool, (tuple(line.split()) for line in lines)))
+            groups = tuple(row for row in rows if row[0] != _HOOKS)
+            hooks = next((_parse_hooks(row) for row in rows if row[0] == _HOOKS), None)
         except (OSError, ValueError):
             return None  # `KeeperUnit` replaces the file, or reports why it cannot
-        groups = tuple(itertools.takewhile(bool, (tuple(line.split()) for line in lines)))
-        return Terms(lease_end * _TICK_NS, silent_at * _TICK_NS, kill_after * _TICK_NS, groups, bool(expired))
+        times_ns = lease_end * _TICK_NS, silent_at * _TICK_NS, kill_after * _TICK_NS
+        return Terms(*times_ns, groups, bool(expired), hooks)
 
     def update(self, before: Terms, terms: Terms) -> None:
         """Write what differs from `before`; the node or the keeper may change the rest. Raises `OSError`."""
@@ -78,8 +96,7 @@ class LeaseFile:
                 os.pwrite(file.fileno(), _columns(terms.lease_end_ns), _LEASE_END_AT)
             # The times go first. They cannot fail, and old times must never apply to new groups.
             os.pwrite(file.fileno(), _times(terms), _TIMES_AT)
-            if terms.groups != before.groups:
-                text = "".join(" ".join(group) + "\n" for group in (*terms.groups, ())).encode()
+            if (text := _rows(terms)) != _rows(before):
                 os.posix_fallocate(file.fileno(), _GROUPS_AT, len(text))
                 os.pwrite(file.fileno(), text, _GROUPS_AT)
 

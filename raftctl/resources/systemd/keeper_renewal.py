@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Callable
 
 from raftctl.failover.causes import Cause, Reason
@@ -18,7 +19,7 @@ from raftctl.util.fs import reason
 
 
 class LeaseRenewal:
-    """Runs on the event loop. `known_groups` returns the last argument of `unit_lease.renew`."""
+    """Runs on the event loop. `known_groups` returns `known` for `keeper_terms.renew`."""
 
     def __init__(
         self,
@@ -50,9 +51,9 @@ class LeaseRenewal:
         before = self._file.read()
         if before is None:
             return
-        terms = keeper_terms.renew(before, now_ns, lease_ns, units, self._known_groups())
+        terms = keeper_terms.renew(before, now_ns, lease_ns, units, self._known_groups(), os.getpid())
         self._attempt(lambda: self._file.update(before, terms))
-        if terms.groups:
+        if terms.is_in_force:
             interval_ns = keeper_terms.renewal_interval_ns(terms, lease_ns)
             self._timer = self._context.loop.after(interval_ns, lambda: self.follow(units))
         if before.has_expired:
@@ -62,7 +63,7 @@ class LeaseRenewal:
     def close(self) -> None:
         """Let the keeper exit, unless units may be left for it to stop."""
         self._timer.cancel()
-        if self._units is not None and not self._units.names and self._file.read():
+        if self._units is not None and not (self._units.names or self._units.hooks) and self._file.read():
             self._attempt(self._file.remove)
 
     def _attempt(self, change: Callable[[], None]) -> None:

@@ -100,8 +100,8 @@ MUTANTS = (
     Mutant(
         "apply_unguards_a_running_unit",
         "cli/install/apply.py",
-        "paths = _unused_dropins(edit, service, running)",
-        "paths = _unused_dropins(edit, service, [])",
+        "changes = _final_dropins(edit, service, running)",
+        "changes = _final_dropins(edit, service, [])",
         ("unit cli/install/apply",),
     ),
     Mutant(

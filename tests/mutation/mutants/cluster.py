@@ -1723,4 +1723,11 @@ MUTANTS = (
         "peers.own_refusals.by",
         ("unit cluster/node", "unit cluster/members/bootstrap"),
     ),
+    Mutant(
+        "emergency_never_gets_the_leadership",
+        "cluster/leadership/role.py",
+        "if report is None or (record.index and is_decided):",
+        "if report is None or record.index:",
+        ("story emergency_takes_the_leadership",),
+    ),
 )

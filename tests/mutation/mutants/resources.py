@@ -77,7 +77,7 @@ MUTANTS = (
     Mutant(
         "keeper_exits_beside_running_units",
         "resources/systemd/keeper_renewal.py",
-        " and not self._units.names",
+        " and not (self._units.names or self._units.hooks)",
         "",
         ("unit resources/systemd/keeper_renewal",),
     ),
@@ -730,5 +730,12 @@ MUTANTS = (
         "            self._log_line(self._newest)\n",
         "            self._report_suppressed(self._suppressed)\n",
         ("unit resources/process",),
+    ),
+    Mutant(
+        "keeper_kills_on_waking",
+        "resources/systemd/keeper.sh",
+        "spare_until=$((now + WAKING))",
+        "spare_until=0",
+        ("unit resources/systemd/keeper",),
     ),
 )

@@ -243,3 +243,165 @@ def test_the_runs_stay_few():
         tuple(IdleRun(str(each), "a", True) for each in range(99)),
     )
     assert follower_hook.merge(many, many) == FollowerRuns(many.stops[-9:], many.idle[-7:])
+
+
+# --- a service that is gone
+
+SSH, REDIS, WEB = 22, 6379, 80
+
+
+def probe(host, *ports, passed=True, failing=False):
+    host.post(model.PortsRead(ports))
+    host.post(model.ProbeOutcome("check 1", passed, failing))
+
+
+def serving(node):
+    host = lead(start(node))
+    probe(host, SSH, REDIS)
+    probe(host, SSH, REDIS, WEB)
+    return host
+
+
+@pytest.mark.parametrize(
+    ("keys", "at_check", "is_failing", "at_hook", "state"),
+    [
+        ({}, [SSH, WEB], True, [SSH, WEB], State.STOPPED),
+        ({"required": True}, [SSH, WEB], True, [SSH, WEB], State.STOP_FAILED),
+        ({}, [SSH, WEB], False, [SSH, WEB], State.STOP_FAILED),
+        ({}, [SSH, WEB], True, [SSH, REDIS], State.STOP_FAILED),  # it is back
+        ({}, [SSH, REDIS], True, [SSH, REDIS], State.STOP_FAILED),  # only a passing listener has gone
+        ({}, [SSH, REDIS, WEB], True, [REDIS, WEB], State.STOP_FAILED),  # the stop has closed another port
+    ],
+)
+def test_p6_only_a_failing_check_with_a_closed_port_excuses_the_hook(
+    configure, keys, at_check, is_failing, at_hook, state
+):
+    host = serving(configure(**keys))
+    probe(host, *at_check, passed=False, failing=is_failing)
+    host.demote(lease=True)
+    probe(host, *at_hook, passed=False, failing=is_failing)
+    assert end_hook(host, FAILED) is state
+
+
+def test_p6_a_port_that_closes_after_the_verdict_or_in_the_stop_is_no_evidence(configure):
+    late = serving(configure())
+    probe(late, SSH, REDIS, passed=False, failing=True)
+    probe(late, REDIS, passed=False, failing=True)
+    assert stop(late, FAILED) is State.STOP_FAILED
+    stopping = serving(configure())
+    stopping.demote(lease=True)
+    probe(stopping, REDIS, passed=False, failing=True)
+    assert end_hook(stopping, FAILED) is State.STOP_FAILED
+
+
+def test_p6_the_hook_runs_until_it_succeeds_and_its_failures_excuse_no_later_one(configure):
+    host = serving(configure())
+    probe(host, SSH, passed=False, failing=True)
+    stop(host, FAILED)
+    host.take()
+    for error in FAILED, FAILED, None:
+        assert host.wait(5) == ["stop hooks"]
+        end_hook(host, error)
+        assert not host.report.follower.fails_when_idle
+    assert host.wait(60) == []
+
+
+# --- a cutover
+
+SERVED = {"role": Role.STANDBY, "peers": (model.PeerDuplicates("h2", model.Duplicates(wanted=())),)}
+
+
+def in_cutover(node, runs=NO_RUNS, **options):
+    host = start(node, runs, is_drained=True, **SERVED)
+    end_hook(host, FAILED, **options)
+    host.take()
+    return host
+
+
+@pytest.mark.parametrize("was_killed", [False, True])
+def test_a_hook_that_fails_in_a_cutover_is_unconfirmed_until_a_retry_succeeds(configure, was_killed):
+    host = in_cutover(configure(), was_killed=was_killed)
+    assert host.report.is_follower_unconfirmed
+    host = in_cutover(configure(), host.report.follower_runs)  # after a restart
+    assert host.report.is_follower_unconfirmed and host.wait(5) == ["stop hooks"]
+    end_hook(host)
+    assert not host.report.is_follower_unconfirmed
+
+
+def test_a_confirmation_or_an_optional_hook_ends_the_cutover(configure):
+    host = in_cutover(configure())
+    host.post(model.StopConfirmed())
+    assert not host.report.is_follower_unconfirmed and host.wait(60) == []
+    assert not in_cutover(configure(), host.report.follower_runs).report.is_follower_unconfirmed
+    assert not in_cutover(configure(required=False)).report.is_follower_unconfirmed
+
+
+def test_neither_maintenance_nor_the_first_host_of_a_cutover_is_held_back(configure):
+    node = configure()
+    assert not in_cutover(node, failed_at(node, "i1")).report.is_follower_unconfirmed
+    assert not in_cutover(node, stops(node, 1)).report.is_follower_unconfirmed
+    first = in_cutover(node)
+    first.see(peers=())
+    assert not first.report.is_follower_unconfirmed
+
+
+# --- hook units (P6.19)
+
+
+def with_unit(host):
+    host.post(model.HookUnitsFound(host.settings.resources[-1], ("app.service",)))
+    return host
+
+
+def test_p6_the_guard_blocks_at_the_end_of_the_hook_but_never_a_unit_that_runs(configure):
+    host = with_unit(start(configure()))
+    assert host.report.hook_guard is model.HookGuard.UNDECIDED
+    host.post(model.HookUnitsChecked(("app.service",)))
+    assert (host.report.hook_guard, host.report.stray_hook_units) == (model.HookGuard.OPEN, ())
+    lead(host).post(model.HookUnitsChecked(()))
+    assert host.report.hook_guard is model.HookGuard.OPEN
+    stop(host)
+    assert host.report.hook_guard is model.HookGuard.BLOCKED
+    host.post(model.HookUnitsChecked(("app.service",)))
+    assert (host.report.hook_guard, host.report.stray_hook_units) == (model.HookGuard.OPEN, ("app.service",))
+
+
+def test_p6_the_cleanup_after_a_crash_knows_the_hook_units_and_their_deadline(configure):
+    host = lead(with_unit(start(configure())))
+    host.see(delay_ns=10 * SECOND)
+    cleanup = start(configure(), None, host.journal)
+    assert cleanup.take() == ["stop hooks"] and cleanup.wait(7.9) == []
+    assert cleanup.wait(0.6)[0] == "stop app.service" and cleanup.report.units == ()
+
+
+@pytest.mark.parametrize("view", [{"needs_proof": True}, {"last_stop_failed": True}])
+def test_hook_units_have_no_deadline_while_the_successor_waits_for_proof(configure, view):
+    host = lead(with_unit(start(configure())))
+    host.see(delay_ns=4 * SECOND)
+    host.demote(lease=False)
+    host.see(**view)
+    host.take()
+    assert host.wait(20) == []
+
+
+def test_p6_the_hook_units_stop_although_the_hook_has_failed_on_a_dead_service(configure):
+    host = with_unit(serving(configure()))
+    probe(host, SSH, passed=False, failing=True)
+    assert stop(host, FAILED) is State.STOPPING and host.take()[-1] == "stop app.service"
+
+
+def test_p6_the_death_of_another_checked_program_is_no_evidence(configure):
+    host = serving(configure())
+    for ports, passed in ((SSH, REDIS), True), ((REDIS,), False):
+        host.post(model.PortsRead(ports))
+        host.post(model.ProbeOutcome("check 2", passed, not passed))
+    probe(host, REDIS)
+    probe(host, REDIS, passed=False, failing=True)
+    assert stop(host, FAILED) is State.STOP_FAILED
+
+
+def test_p6_a_closed_port_does_not_replace_the_proof_that_a_successor_needs(configure):
+    host = serving(configure())
+    host.see(needs_proof=True)
+    probe(host, SSH, passed=False, failing=True)
+    assert stop(host, FAILED) is State.STOP_FAILED

@@ -7,6 +7,7 @@ import ctypes
 import errno
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -207,6 +208,23 @@ def test_script_runs_by_extension_directly_or_by_shebang(loop, script, name, tex
     hook = run_hook(loop, (script(name, text, mode), "one two", "*"))
     assert hook.lines == [(f"{sys.executable} " if name.endswith(".py") else "") + "7 one two *"]
     assert hook.outcomes == [process.Outcome(True, "status 0")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("x.mjs", "import os from 'node:os'; console.log(typeof os.EOL);"),
+        ("x.cjs", "console.log(typeof require('os').EOL);"),
+        ("x.ts", "const word: string = 'string'; console.log(word);"),
+        ("x.ts", "#!/bin/sh\necho string"),
+    ],
+)
+def test_other_scripts_for_node_run_with_it_unless_they_name_a_runtime(loop, script, name, text):
+    probe = ["node", "-p", "process.features.typescript"]
+    if not shutil.which("node") or "strip" not in subprocess.check_output(probe, text=True):
+        pytest.skip("there is no Node.js that runs TypeScript")
+    assert run_hook(loop, (script(name, text, 0o644),), environ=dict(os.environ)).lines == ["string"]
 
 
 def test_js_runs_with_node(loop, script, tmp_path):

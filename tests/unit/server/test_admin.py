@@ -184,6 +184,15 @@ def test_undrain_tolerates_a_missing_marker_file(tmp_path):
     assert not node.drain.is_on
 
 
+def test_undrain_is_refused_until_a_follower_hook_that_failed_in_a_cutover_is_confirmed(tmp_path):
+    node = Node(tmp_path)
+    node.request("drain")
+    node.resources = Report(is_follower_unconfirmed=True)
+    assert node.reason("undrain") == ("refused", "follower_unconfirmed") and node.drain.is_on
+    node.request("fenced", member="h1")
+    assert node.notified == [StopConfirmed()]
+
+
 def test_drain_that_cannot_be_saved_changes_nothing(tmp_path):
     node = Node(tmp_path / "gone")
     assert node.refusal("drain")[0] == "refused"

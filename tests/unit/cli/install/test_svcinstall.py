@@ -543,7 +543,7 @@ def test_uninstall_is_refused_while_a_unit_is_frozen_in_its_stop(world, monkeypa
     (child / "cgroup.freeze").write_text("1\n")
     (world.directory / "systemctl").write_text('#!/bin/sh\n[ "$1" != show ] || echo /app.service\n')
     monkeypatch.setattr(svcuninstall.freezer, "ROOT", str(world.directory))
-    monkeypatch.setattr(svcuninstall.dropins, "read_installed", lambda *_: {"app.service": ""})
+    monkeypatch.setattr(svcuninstall.dropins, "read_installed", lambda *_, **__: {"app.service": ""})
     with pytest.raises(NotAllowed, match="is frozen"):
         world.uninstall()
     assert world.unit.exists()
@@ -896,3 +896,38 @@ def test_a_hosts_own_address_is_refused_as_the_vip_despite_debians_hosts_file(wo
     with pytest.raises(UsageError, match="address of h1"):
         world.install()
     assert not world.unit.exists()
+
+
+@pytest.fixture
+def private_interpreter(world):
+    """A hook whose interpreter is only in the caller's PATH, as Node.js is with nvm."""
+    interpreter = Path(os.environ["PATH"].partition(":")[0], "private-node")
+    for path, text in (interpreter, "#!/bin/sh\n"), (world.directory / "up", "#!/usr/bin/env private-node\n"):
+        path.write_text(text)
+        path.chmod(0o755)
+    world.config = write_config(world.directory, {**SINGLE, "events": {"leader": "up"}})
+    return interpreter
+
+
+@pytest.mark.parametrize("is_installed", [True, False])
+def test_a_hook_whose_interpreter_the_service_would_not_find_is_refused(
+    world, private_interpreter, is_installed
+):
+    if not is_installed:
+        private_interpreter.unlink()
+    with pytest.raises(UsageError, match=r"private-node .* /usr/local/bin.*nothing was changed"):
+        world.install()
+    assert not world.unit.exists()
+
+
+@pytest.mark.parametrize(
+    "line", ['Environment=A=1 "PATH={}:/usr/bin"', "EnvironmentFile=/etc/default/raftctl"]
+)
+def test_a_drop_in_may_give_the_service_the_path_of_an_interpreter(
+    world, private_interpreter, monkeypatch, line
+):
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(world.unit.parent))
+    dropin = Path(f"{world.unit}.d", "path.conf")
+    dropin.parent.mkdir(parents=True)
+    dropin.write_text(f"[Service]\n{line.format(private_interpreter.parent)}\n")
+    assert world.install() == 0

@@ -56,7 +56,7 @@ def test_p6_thawed_units_stop_in_order_and_are_frozen_again_without_the_lease():
     host.lease_ns = S
     host.see(held_record=10)
     assert host.take() == ["thaw db", "thaw web", "stop web"]
-    assert host.controller.leased_units[2:] == (False, False)
+    assert host.controller.leased_units[2:4] == (False, False)
     host.complete(WEB)
     host.demote(lease=False)
     assert host.wait(2) == ["stop db", "freeze db"]
@@ -127,9 +127,9 @@ def test_p6_a_watchdog_keeps_the_kill(needs_proof):
 def test_p6_the_keeper_is_patient_only_once_the_freeze_is_confirmed():
     host = late(DB)
     host.wait(0.1)
-    assert host.controller.leased_units[2:] == (True, False)
+    assert host.controller.leased_units[2:4] == (True, False)
     host.post(model.Completed(DB, Op.FREEZE))
-    assert host.controller.leased_units[2:] == (True, True)
+    assert host.controller.leased_units[2:4] == (True, True)
 
 
 @pytest.mark.parametrize(("age_s", "calls"), [(0, ["thaw db", "stop db"]), (5, [])])

@@ -12,11 +12,13 @@ import pytest
 from support.fakes.systemctl import FakeSystemctl
 
 from raftctl.failover.model import Call, Completed, Kind, MustKill, Op, Resource
+from raftctl.failover.units.freezing import find_obstacle
 from raftctl.failover.units.stop import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import freezer
 from raftctl.resources.systemd.driver import UnitDriver
 from raftctl.resources.systemd.kills import KillRecorder
+from raftctl.resources.systemd.systemctl import parse_statuses
 from raftctl.util import cgroups
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
@@ -239,3 +241,21 @@ def test_an_emergency_start_thaws_what_a_dead_supervisor_has_left_frozen(host):
     host.invoke(Op.START)
     assert host.result() == Completed(WEB, Op.START)
     assert freezer.find_frozen(CGROUP) == []
+
+
+@pytest.mark.parametrize(
+    ("programs", "main_pid", "is_frozen"),
+    [
+        (["/bin/rm", "/usr/bin/touch", "rmdir"], 7, True),
+        (["/bin/rm"], 0, False),
+        (["/bin/rm", "/usr/bin/docker"], 7, False),
+        (["/bin/sh"], 7, False),
+        (["/opt/app/rm"], 7, False),
+    ],
+)
+def test_p6_only_a_cleanup_that_tidies_up_allows_a_freeze(programs, main_pid, is_frozen):
+    form = (
+        "ExecStopPost={{ path={0} ; argv[]={0} rm x ; ignore_errors=yes ; pid=0 ; code=(null) ; status=0/0 }}"
+    )
+    lines = [*map(form.format, programs), f"MainPID={main_pid}", "LoadState=loaded", "ActiveState=active"]
+    assert (find_obstacle(parse_statuses([WEB.name], lines)) == "") is is_frozen

@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import subprocess
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,7 +20,7 @@ from raftctl import ipc
 from raftctl.config import locate
 from raftctl.config.schema import Replication
 from raftctl.failover.model import Report, Script
-from raftctl.failover.units.keeper_terms import Terms
+from raftctl.failover.units.keeper_terms import HookTerms, Terms
 from raftctl.failover.units.stop import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import guards, keeper
@@ -61,10 +62,10 @@ class Machine:
         flag.is_leased = is_leased
         flag.allow("app.service")
 
-    def publish(self, lease_ns, silent_ns=0, kill_after_ns=KILL_AFTER):
+    def publish(self, lease_ns, silent_ns=0, kill_after_ns=KILL_AFTER, groups=GROUPS, hooks=None):
         now_ns = clock.now().boot
         self.file.update(
-            self.file.read(), Terms(now_ns + lease_ns, now_ns + silent_ns, kill_after_ns, GROUPS)
+            self.file.read(), Terms(now_ns + lease_ns, now_ns + silent_ns, kill_after_ns, groups, hooks=hooks)
         )
 
     def start(self, job="", busy=""):
@@ -308,3 +309,43 @@ def test_p10_a_host_with_only_a_database_gets_a_keeper_that_can_demote_it(machin
         wait_for(fake.calls, "the start of the keeper")
     assert subprocess.run(["sh", script], capture_output=True, check=True).stdout == b"demote\n"
     assert not script.stat().st_mode & 0o077, "it has the service's environment"
+
+
+END_DAEMON = "kill --kill-who=main --signal=KILL -- raftctl.service"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("main_pid", "grace_ns", "calls"), [("7", 0, [END_DAEMON]), ("8", 0, []), ("7", HOUR, [])]
+)
+def test_p6_the_keeper_kills_only_the_silent_supervisor_that_owes_a_stop(machine, main_pid, grace_ns, calls):
+    machine.publish(-SECOND, -SECOND, groups=(), hooks=HookTerms(grace_ns, pid=7))
+    machine.start(job=main_pid)
+    wait_for(lambda: len(machine.calls()) >= len(calls), "the kill")
+    assert machine.calls() == calls
+
+
+@pytest.mark.slow
+def test_p6_the_keeper_stops_and_then_kills_the_hook_units_if_no_cleanup_does(machine):
+    hooks = HookTerms(0, 1000 * SECOND, ("feeds.service",), 7)
+    machine.publish(-500 * SECOND, -500 * SECOND, groups=(), hooks=hooks)
+    assert machine.file.read().hooks == hooks
+    machine.start(job="7")
+    wait_for(lambda: machine.calls() == [END_DAEMON, "stop --no-block -- feeds.service"], "the stop")
+    machine.file.write_lease_end(clock.now().boot - 1000 * SECOND)
+    kill = "kill --signal=KILL --fail -- feeds.service"
+    wait_for(lambda: kill in (machine.directory / "calls").read_text(), "the kill")
+
+
+@pytest.mark.slow
+def test_p6_a_keeper_that_has_overslept_waits_a_second_before_it_kills(machine):
+    machine.publish(HOUR)
+    machine.start(job="7")
+    machine.calls()
+    machine.process.send_signal(signal.SIGSTOP)
+    machine.publish(-SECOND, -SECOND, hooks=HookTerms(0, pid=7))
+    time.sleep(1.5)
+    woke_s = time.monotonic()
+    machine.process.send_signal(signal.SIGCONT)
+    wait_for(lambda: "kill" in (machine.directory / "calls").read_text(), "a kill")
+    assert time.monotonic() - woke_s > 0.9
