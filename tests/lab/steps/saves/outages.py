@@ -1,6 +1,12 @@
 """The steps of `saves` in which the leader loses its lease, so that Redis is frozen in its save (P6.4)."""
 
-from harness.hosts import BOOT_LIMIT_S, HOSTS, expect, wait_for
+import contextlib
+import os
+import signal
+import time
+from pathlib import Path
+
+from harness.hosts import BOOT_LIMIT_S, HOSTS, expect, load_lab, wait_for
 from harness.redis_site import LIMIT_S, REDIS, SERVERS, WITNESS, never_two_copies, running
 
 # A kill that a step expects is reported as this problem.
@@ -192,11 +198,49 @@ def emergency_start(site):
     site.run(former, "raftctl emergency start --yes")
     expect(running() == [former], "Redis is not running")
     site.expect_saved(former)
-    # The witness comes first, so that this host leads and adopts Redis. A standby that led would end the run.
     site.lab("boot", WITNESS, limit_s=BOOT_LIMIT_S)
     site.run(former, f"raftctl wait state=LEADER --timeout {LIMIT_S}")
     site.lab("boot", standby, limit_s=BOOT_LIMIT_S)
     expect_recovery(site, former)
+
+
+def emergency_return(site):
+    """The host of an emergency start lacks a log entry. It gets the leadership, and keeps its Redis."""
+    former, standby = install(site)
+    site.lab("cut", standby)
+    site.run(former, "raftctl put key value")
+    site.lab("kill", former, WITNESS)
+    site.lab("heal")
+    wait_for("the standby has no leader", lambda: "no_quorum" in site.problems(standby), LIMIT_S)
+    site.run(standby, "raftctl emergency start --yes")
+    site.write(standby)
+    with never_two_copies():
+        site.lab("boot", former, WITNESS, limit_s=BOOT_LIMIT_S)
+        expect_recovery(site, standby)
+    expect(site.leader == standby, "the resources have moved")
+
+
+def stall(site):
+    """All hosts stall for 8 s, and raftctl is the last to wake on the leader."""
+    former, _ = install(site)
+    site.lab("pause", *HOSTS)
+    lab = load_lab()
+    members = [pid for host in HOSTS for pid in lab.members(host, "host")]
+    early = [pid for pid in members if "/raftctl.service" not in Path(f"/proc/{pid}/cgroup").read_text()]
+    time.sleep(8)
+    for pid in early:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(int(pid), signal.SIGCONT)
+    time.sleep(0.3)
+    site.lab("resume", *HOSTS)
+    await_log(site, former, "thawing")
+    expect_recovery(site, former)
+
+
+def tidy_cleanup(site):
+    """An ExecStopPost= that removes a file does not turn the freeze into a kill."""
+    site.write_units({f"{REDIS}.d/tidy.conf": "[Service]\nExecStopPost=-/bin/rm -f /run/redis/old.pid\n"})
+    outage(site)
 
 
 def required_fence(site):
@@ -218,5 +262,5 @@ def required_fence(site):
 STEPS = (
     *(outage, switch_reboot, reboot_without_witness, handback, takeover, port_cut, second_partition),
     *(supervisor_lost, ignored_sigterm, frozen_timeout, hardened_partition),
-    *(emergency_start, required_fence),
+    *(emergency_start, emergency_return, stall, tidy_cleanup, required_fence),
 )
