@@ -1707,7 +1707,7 @@ MUTANTS = (
         "cluster/store/requests.py",
         "self._appended and view.removed != ORIGIN",
         "False",
-        ("unit cluster/store/requests", "unit cluster/store/request_outcomes"),
+        ("unit cluster/store/requests",),
     ),
     Mutant(
         "peer_that_dialed_without_a_cluster_is_not_heard",

@@ -99,6 +99,14 @@ def lead_lose_and_lead_again(node):
     node.tick(4, "own", leads=True)
 
 
+def test_a_removed_leader_answers_the_requests_whose_outcome_it_will_never_learn(node):
+    node.tick(2, "own", leads=True)
+    node.append(2, {1: 5})
+    view = View(FOLLOWER, 2, "n", node.now, 0, 0, NO_MEMBERS)._replace(removed=Position(2, 4))
+    node.requests.observe_leader(node.now, view, None)
+    assert node.replies == [(1, "unknown_outcome")]
+
+
 def test_overwritten_requests_are_proposed_again(node):
     lead_lose_and_lead_again(node)
     node.append(4, {3: 6})

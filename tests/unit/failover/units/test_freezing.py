@@ -8,7 +8,7 @@ from support.in_memory.controller import Host, S
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Kind, Notice, Op, Resource, Role, Script, State
-from raftctl.failover.units.freezing import IdleWatch, find_obstacle, find_timed_out
+from raftctl.failover.units.freezing import Freeze, FreezeAction, IdleWatch, find_obstacle, find_timed_out
 from raftctl.failover.units.status import Activity, CleanupState, UnitStatus
 from raftctl.failover.units.stop import KillReason
 
@@ -49,6 +49,12 @@ def frozen(*resources):
     assert host.report.frozen == tuple(each.name for each in resources if each.kind is Kind.UNIT)
     host.notices.clear()
     return host
+
+
+def test_p6_a_record_that_was_held_does_not_thaw_without_the_lease():
+    view = model.ClusterView(held_record=10)
+    verdicts = [Freeze(0).judge(model.Now(1, lease_ns), view, 10) for lease_ns in (0, S)]
+    assert verdicts == [FreezeAction.KEEP, FreezeAction.THAW]
 
 
 def test_p6_thawed_units_stop_in_order_and_are_frozen_again_without_the_lease():
