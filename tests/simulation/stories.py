@@ -333,6 +333,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "the service works again on HOST": lambda host: host.follower.set_service(Service.UP),
     "a package upgrade restarts the unit of the hooks on HOST": lambda host: host.hook_unit.start_by_hand(),
     "HOST stall for N s": Host.stall,
+    "HOST stalls for N s": Host.stall,
     "the unit removes a file after its stop on HOST": _set("shape", Shape.TIDY, of_unit=True),
     "HOST begins to reboot": _stay_down(lambda host: host.stop(Reason.HOST_REBOOT)),
     "operator repairs the follower hook on HOST": lambda host: host.follower.repair(),

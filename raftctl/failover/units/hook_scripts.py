@@ -197,7 +197,7 @@ def _read_arguments(text: str, at: int, constants: dict[str, str]) -> list[str]:
     if listed := _LIST.match(text, at):
         items = filter(None, map(str.strip, listed[1].split(",")))
         return [item[1:-1] if item[0] in "\"'`" else constants.get(item, _UNKNOWN) for item in items]
-    words = []
+    words: list[str] = []
     while len(words) < 2 * _UNIT_LIMIT and (word := _WORD.match(text, at)):
         words.append(word[2])
         at = word.end()

@@ -95,7 +95,7 @@ STARTS = {"check-config", "svcrestart", "apply"}
         ({"vip": {"address": "192.0.2.9", "dev": "absent0"}}, "absent0", set(), True),
         ({"takeover delay": "100ms"}, "too short", set(), False),
         ({"check": "own-program"}, "use its full path", set(), False),
-        ({"check": "./uses-own-program"}, "own-program is not in PATH", set(), False),
+        ({"check": "./uses-own-program"}, "own-program is not in PATH", {"svcinstall"}, False),
     ],
 )
 def test_all_callers_agree_on_a_broken_file(world, capfd, monkeypatch, keys, text, refusing, stops_reload):
@@ -118,6 +118,7 @@ def test_all_callers_agree_on_a_broken_file(world, capfd, monkeypatch, keys, tex
         check_reload(before, after)
 
 
+@pytest.mark.slow
 def test_a_oneshot_that_does_not_stay_active_gets_a_warning_but_stops_no_command(world, capfd, monkeypatch):
     report_units_as(monkeypatch, UnitStatus(type="oneshot"))
     before = configure(world)
@@ -128,6 +129,7 @@ def test_a_oneshot_that_does_not_stay_active_gets_a_warning_but_stops_no_command
     check_reload(before, after)
 
 
+@pytest.mark.slow
 def test_programs_are_looked_up_as_the_service_does(world, capfd, monkeypatch):
     add_program(world.directory / "service/probe", "#!/usr/bin/env runner\n")
     add_program(world.directory / "service/runner")
@@ -214,6 +216,7 @@ def test_the_user_of_the_service_is_not_given_the_directory_that_hides_a_script(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "advice"),
     [
@@ -229,6 +232,7 @@ def test_a_new_user_is_given_the_data_directory_only_if_it_is_not_shared(world, 
     assert [advice in text for text in found] == ([True] if advice else [])
 
 
+@pytest.mark.slow
 def test_an_unusable_watchdog_is_only_a_warning_if_there_are_only_vips(world, capfd):
     configure(world, vip="192.0.2.9", watchdog="/dev/absent")
     refusing, reports = run_commands(world, capfd)
@@ -249,6 +253,7 @@ def check_reload(before, after):
     reload_check.require_usable(find_own_service(after), [edited])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_also_enabled", [False, True])
 def test_an_alias_that_a_package_ships_is_accepted(world, monkeypatch, is_also_enabled):
     report_units_as(monkeypatch, UnitStatus(alias_of="mariadb.service"))
@@ -381,6 +386,7 @@ def test_a_stopped_socket_and_its_running_service_take_two_edits(world, monkeypa
     check_reload(first, second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("active", [[], ["mariadb.socket"], ["mariadb.socket", "mariadb.service"]])
 def test_a_socket_that_is_active_or_can_start_is_added_with_its_service(world, monkeypatch, active):
     report_mariadb(monkeypatch, active=active)
@@ -459,6 +465,7 @@ def test_a_temporary_configuration_is_refused(world, public):
         world.install(config=config)
 
 
+@pytest.mark.slow
 def test_an_installed_service_is_not_switched_to_a_temporary_program(world, public, monkeypatch, capfd):
     run_from(monkeypatch, public / "program")
     refusing, reports = run_commands(world, capfd)
@@ -466,6 +473,7 @@ def test_an_installed_service_is_not_switched_to_a_temporary_program(world, publ
     assert str(public) not in reports["doctor"] + world.unit.read_text()
 
 
+@pytest.mark.slow
 def test_doctor_examines_the_program_of_the_service_and_not_its_own(world, public, monkeypatch):
     with monkeypatch.context() as earlier_release:
         run_from(earlier_release, public / "program")

@@ -55,15 +55,17 @@ def loop(monkeypatch):
 
 def test_a_script_is_reported_and_logged_once_until_it_is_repaired(loop, tmp_path, caplog, monkeypatch):
     checked = []
-    monkeypatch.setattr(
-        script_check, "find_unusable", lambda node: checked.append(node) or find_unusable(node)
-    )
+
+    def find(node):
+        checked.append(node)
+        if len(checked) == 3:  # between two checks, because one that overlaps the repair can report anything
+            (tmp_path / "role.sh").write_text("#!/bin/sh\n")
+            (tmp_path / "role.sh").chmod(0o755)
+        return find_unusable(node)
+
+    monkeypatch.setattr(script_check, "find_unusable", find)
     checker = Checker(loop, configure(tmp_path, events={"follower": "role.sh"}, alert="role.sh"))
     checker.expect("follower", "alert")
-    checker.run_until(lambda: len(checked) > 2)  # so the second check has ended
-    (tmp_path / "new").write_text("#!/bin/sh\n")
-    (tmp_path / "new").chmod(0o755)
-    (tmp_path / "new").rename(tmp_path / "role.sh")
     checker.expect()
     assert [f"{tmp_path}/role.sh" in message for message in caplog.messages] == [True, True]
 
