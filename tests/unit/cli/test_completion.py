@@ -64,6 +64,7 @@ def test_candidates(words, expected, capfd):
     assert offered(capfd, *words) == expected
 
 
+@pytest.mark.slow
 def test_all_commands_and_their_options_are_offered(capfd):
     visible = VISIBLE_COMMANDS
     assert offered(capfd, "") == [*visible, "--config", "--node"]
@@ -72,6 +73,7 @@ def test_all_commands_and_their_options_are_offered(capfd):
         assert offered(capfd, name, "--") == [*long, "--config", "--node"]
 
 
+@pytest.mark.slow
 def test_names_and_keys_come_from_the_daemon_and_are_shell_safe(tmp_path, capfd, monkeypatch):
     monkeypatch.setattr(completion, "_TIMEOUT_S", PATIENCE_S)  # the default is too short under load
     keys = ["motd", "more", "$(reboot)", "m;reboot", "two words", "m`x`"]

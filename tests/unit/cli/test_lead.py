@@ -205,6 +205,7 @@ def test_p6_cmd_terminated_by_the_next_supervisor_is_restarted(tmp_path):
                 os.close(start_cmd(sock))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_visible, status", [(True, OWN_FAILURE), (False, TIMED_OUT)])
 def test_denied_socket_ends_the_wait_but_a_denied_directory_does_not(
     tmp_path, monkeypatch, is_visible, status

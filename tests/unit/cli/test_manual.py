@@ -23,6 +23,7 @@ def test_without_a_topic_only_commands_are_listed(capfd):
     assert not any(title in text for title in manual.topics())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "word, passage",
     [
@@ -54,6 +55,7 @@ def test_titles_that_begin_with_the_word_come_first(capfd):
     assert text.index("\nUpgrade raftctl\n") < text.index("dist-upgrade")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["alert", "monitor", "clusterNodes", "election min"])
 def test_a_key_without_a_topic_leads_to_the_configuration_guide(capfd, key):
     assert main(["help", *key.split()]) == 2
@@ -65,6 +67,7 @@ def mentions(capfd, *words):
     return re.findall(r"^  (.+)", capfd.readouterr().out, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_words_in_no_title_list_the_topics_and_guides_that_mention_them(capfd):
     assert "PostgreSQL on a shared disk" in mentions(capfd, "mount")
     assert {"Add a witness", "faq (frequently asked questions)"} <= set(mentions(capfd, "two", "nodes"))
@@ -81,6 +84,7 @@ def test_mentions_need_every_word_and_rank_by_phrase_then_frequency(capfd, monke
     assert mentions(capfd, "Red", "fox") == ["Phrase", "Frequent", "Rare"]
 
 
+@pytest.mark.slow
 def test_a_common_word_lists_only_ten_topics(capfd):
     assert main(["help", "it"]) == 2
     _heading, *listed, last = capfd.readouterr().out.splitlines()
@@ -88,6 +92,7 @@ def test_a_common_word_lists_only_ten_topics(capfd):
     assert "more; add a word" in last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("word", ["xyzzy", "???", "jsonc"])
 def test_nonsense_and_markup_list_nothing(capfd, word):
     assert main(["help", word]) == 2
@@ -107,6 +112,7 @@ def test_every_listed_title_is_accepted(capfd, split):
         assert explained(capfd, *split(title)).startswith(f"{title}\n\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", list(manual.GUIDES))
 def test_a_guide_is_rendered_without_markup(capfd, name):
     text = explained(capfd, name)
@@ -114,6 +120,7 @@ def test_a_guide_is_rendered_without_markup(capfd, name):
     assert not re.search(r"^#|```|\]\(|\*\*\w|^ {0,3}\S.*\\$|\|---", text, re.MULTILINE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PAGES)
 def test_every_page_is_a_guide_and_is_also_found_by_its_name(capfd, name):
     (guide,) = (key for key, guide in manual.GUIDES.items() if guide.page == name and not guide.sections)
@@ -136,6 +143,7 @@ def test_terms_and_links_are_rendered():
     assert markdown.render(source) == 'address\n  A `*`; see "Files" in raftctl(1).\n'
 
 
+@pytest.mark.slow
 def test_the_first_word_of_a_topic_finds_it(capfd, monkeypatch):
     """Shell completion offers that word. If it is also a command, the usage comes first."""
     for title in manual.topics():
@@ -154,12 +162,14 @@ def test_a_topic_has_its_title_text_and_indented_commands(capfd, monkeypatch):
     )
 
 
+@pytest.mark.slow
 def test_help_references_in_the_manual_resolve(capfd):
     source = " ".join("".join(map(page, PAGES)).split())
     for topic in set(re.findall(r"`raftctl help ([a-z][a-z_ ]*)", source)):
         assert explained(capfd, *topic.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "topic, titles",
     [

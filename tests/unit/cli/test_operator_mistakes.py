@@ -74,6 +74,7 @@ def test_put_reports_unreadable_stdin(tmp_path, monkeypatch, capfd):
     assert "cannot read standard input" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ("pause", "resume"))
 def test_commands_accept_any_node_of_a_cluster_file(command, tmp_path, capfd):
     replies = {

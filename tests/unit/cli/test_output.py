@@ -25,6 +25,7 @@ def escape_slowly(text, keep):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep", ["", "\\", "\n", "\\\n\t"])
 def test_escape_treats_each_character_alone(keep):
     texts = map("".join, itertools.product("\\'\"n\n\t\0é\x9b", repeat=4))

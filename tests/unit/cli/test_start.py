@@ -146,6 +146,7 @@ def test_start_waits_for_a_local_address(supervisor, config, monkeypatch, capfd)
     assert notified == ["READY=1\nSTATUS=waiting: c.json: this host can bind no entry\nWATCHDOG=1"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2])
 def test_reload_signal_does_not_kill_a_waiting_start(supervisor, config, monkeypatch, number):
     """`systemctl reload` sends SIGHUP, as the service counts as started."""

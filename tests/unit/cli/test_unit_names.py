@@ -65,6 +65,7 @@ def test_history_and_a_redrawn_status_show_the_name_unchanged(capfd, monkeypatch
     assert lines[1] in capfd.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--json",)])
 def test_state_prints_no_control_characters_from_the_other_side(capfd, options):
     state = 'x\x1b[2J\n\x7f\x9b\u202e" }'

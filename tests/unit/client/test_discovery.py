@@ -95,6 +95,7 @@ def test_start_hint_prefers_the_installed_service(second_line, expected, tmp_pat
     assert installed_unit.start_hint(location) == f"raftctl -c {path} start"
 
 
+@pytest.mark.slow
 def test_hints_name_the_service_that_a_file_points_into(tmp_path, monkeypatch, capfd, permanent_files):
     world = World(tmp_path)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
@@ -118,6 +119,7 @@ def test_hints_name_the_service_that_a_file_points_into(tmp_path, monkeypatch, c
     assert not any("systemctl" in hint for hint in hints({**nodes[1], "dataDir": "unrelated"}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR])
 def test_a_client_works_if_it_cannot_list_the_units(code, tmp_path, monkeypatch, capfd):
     """Under Landlock, or after seteuid(2), access(2) still reports the directory as readable."""
@@ -202,6 +204,7 @@ def test_command_that_selinux_confines_is_not_told_to_chmod(deny, capfd, command
     assert "SELinux" in message and "nrpe_t" in message and "chmod" not in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_visible", [True, False])
 def test_lead_that_selinux_confines_is_told_so(deny, is_visible):
     config = deny("system_u:system_r:initrc_t:s0\0")
@@ -315,6 +318,7 @@ def test_p8_host_and_port_are_verified_only_if_a_local_node_has_that_port(tmp_pa
         assert at("127.0.0.1", other.port).call(actions.STATE, actions.Empty(), DEADLINE_S).state == "LEADER"
 
 
+@pytest.mark.slow
 def test_broken_configuration_stops_a_request_by_host_and_port_only_if_it_was_named(tmp_path, monkeypatch):
     config = tmp_path / "c.json"
     config.write_text("{")

@@ -19,6 +19,7 @@ from raftctl.client import Daemon
 from raftctl.util.errors import OutcomeUnknown, RaftctlError
 
 
+@pytest.mark.slow
 def test_client_avoids_slow_imports():
     code = "import sys, raftctl.client; print(*sorted(sys.modules))"
     done = subprocess.run(
@@ -43,6 +44,7 @@ def test_client_avoids_slow_imports():
     assert loaded & heavy == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "expected"),
     [
@@ -59,6 +61,7 @@ def test_public_client_tells_what_became_of_a_failed_write(tmp_path, code, expec
         assert type(caught.value) is expected and len(daemon.requests) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["no_leader", "bad_request", "compare_failed", "unknown_outcome"])
 def test_errors_of_the_public_client_survive_pickling(tmp_path, code):
     """A process pool hangs if it cannot unpickle a worker's exception."""

@@ -159,6 +159,7 @@ def recover(world):
     return election
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stops_first", [False, True])
 def test_cause_and_outage_date_from_the_failure_and_not_from_the_election(world, stops_first):
     (leader,) = world.leaders()

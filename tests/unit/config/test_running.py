@@ -58,6 +58,7 @@ def found(path, node=None):
     return Path(client.locate_daemon(client.Selection(str(path), node)).data_dir).name
 
 
+@pytest.mark.slow
 def test_no_edit_hides_the_node_or_leads_to_another_cluster(start):
     path, _ = start(OURS)
     start({**OURS, "dataDir": "theirs"}, "other.json")
@@ -68,6 +69,7 @@ def test_no_edit_hides_the_node_or_leads_to_another_cluster(start):
         assert found(path) == "ours", text
 
 
+@pytest.mark.slow
 def test_error_is_reported_once_the_node_is_dead_even_if_another_takes_its_place(start):
     path, process = start(OURS)
     process.kill()
@@ -80,6 +82,7 @@ def test_error_is_reported_once_the_node_is_dead_even_if_another_takes_its_place
         found(path)
 
 
+@pytest.mark.slow
 def test_nodes_of_a_broken_cluster_file_can_be_listed_and_selected(start):
     second = {"address": "tcp://localhost:18090", "dataDir": "second", "name": "b"}
     path, _ = start({"nodes": [OURS, second]})
@@ -90,6 +93,7 @@ def test_nodes_of_a_broken_cluster_file_can_be_listed_and_selected(start):
         found(path)
 
 
+@pytest.mark.slow
 def test_service_without_a_link_is_found_through_its_unit(start, tmp_path):
     path, _ = start(OURS)
     unit = render(load(str(path), environ={}), None, ["/bin/sh"])
@@ -99,6 +103,7 @@ def test_service_without_a_link_is_found_through_its_unit(start, tmp_path):
     assert found(path) == "ours"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 def test_record_that_another_user_put_behind_a_link_is_ignored(start, tmp_path):
     path, _ = start(OURS)
@@ -119,6 +124,7 @@ def test_missing_file_is_an_error_only_once_its_node_is_dead(start):
         found(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["apply"], ["apply", "--dry-run"], ["svcreload"]])
 def test_copy_of_the_file_of_a_running_node_is_refused(start, tmp_path, capfd, command):
     path, _ = start(OURS)
@@ -128,6 +134,7 @@ def test_copy_of_the_file_of_a_running_node_is_refused(start, tmp_path, capfd, c
     assert f"uses {path}," in capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_link_to_the_file_is_not_a_copy(start, tmp_path):
     path, _ = start(OURS)
     (tmp_path / "link.json").symlink_to(path)

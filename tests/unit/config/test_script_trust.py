@@ -66,6 +66,7 @@ def warnings(app, command):
     return [text for text in found if f"{app}/" in text]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plant",
     [write, os.mkfifo, os.mkdir, lambda path: None, lambda path: path.symlink_to(path.name)],

@@ -14,6 +14,7 @@ from raftctl.kv.snapshot_format import Contents, Loader
 from raftctl.kv.state_machine import Store
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_index_agrees_with_a_scan_while_the_store_grows_and_empties(monkeypatch, seed):
     monkeypatch.setattr(key_index, "_RUN", 2)

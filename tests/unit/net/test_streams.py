@@ -186,6 +186,7 @@ def test_frames_on_two_networks_arrive_once(pair):
     assert {ip for ip, _ in pair.relays[SECOND].sources} == {OWN_IP}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("network", Network)
 def test_a_silent_network_delays_nothing_and_repeats_nothing_when_it_returns(pair, network):
     pair.start(FIRST, SECOND)
@@ -197,6 +198,7 @@ def test_a_silent_network_delays_nothing_and_repeats_nothing_when_it_returns(pai
     pair.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("network", Network)
 def test_networks_that_fail_in_turn_lose_no_frame(pair, network):
     pair.start(network)
@@ -213,6 +215,7 @@ def test_networks_that_fail_in_turn_lose_no_frame(pair, network):
     pair.check()
 
 
+@pytest.mark.slow
 def test_a_network_that_falls_too_far_behind_is_dialed_again(pair, monkeypatch):
     monkeypatch.setattr(send_queue, "LAG_LIMIT", 1 << 20)
     pair.start(FIRST, SECOND)

@@ -196,6 +196,7 @@ def test_huge_status_fits_the_buffers_and_keeps_the_critical_problems():
     assert len(compose(seen, [], [seen.problems[1].text] * 200).text.encode()) < 64 * 1024
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("frozen_s", "is_sent"), [(60, False), (590, False), (610, True)])
 def test_a_stalled_disk_triggers_an_alert_only_after_ten_minutes(frozen_s, is_sent):
     alerts = Alerts(running_term=7)

@@ -85,6 +85,7 @@ def ram(monkeypatch):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_cluster", [False, True])
 @pytest.mark.parametrize("priority", [0, 1])
 def test_a_new_service_with_its_data_in_memory_is_refused(host, ram, priority, has_cluster):
@@ -100,6 +101,7 @@ def test_a_daemon_without_a_service_may_keep_its_data_in_memory(host, ram):
     assert hazards.find_hazards(find_service(loaded), *loaded.nodes) == []
 
 
+@pytest.mark.slow
 def test_data_is_never_moved_into_memory(host, ram):
     host.configure("a")
     host.install()
@@ -114,6 +116,7 @@ def test_data_is_never_moved_into_memory(host, ram):
             command()
 
 
+@pytest.mark.slow
 def test_a_service_that_already_has_its_data_in_memory_is_only_reported(host, monkeypatch):
     loaded = host.configure("a")
     host.install()
@@ -135,6 +138,7 @@ def test_check_config_fails_and_names_every_hazard(host, capfd):
     assert errors.count("a.mount is in") == 1 and "you can go on with svcinstall" in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("installed", "has_run", "is_refused"),
     [
@@ -184,6 +188,7 @@ def test_a_member_that_rejects_the_secret_is_no_evidence_of_a_first_installation
     assert host.install() == 0
 
 
+@pytest.mark.slow
 def test_a_host_that_has_run_is_reinstalled_restarted_and_edited(host):
     host.configure("a.mount")
     host.start_once()
@@ -193,6 +198,7 @@ def test_a_host_that_has_run_is_reinstalled_restarted_and_edited(host):
     assert apply.run(host.options(timeout=60.0)) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -253,6 +259,7 @@ def test_the_refusal_of_a_disk_names_each_way_out(host):
         check_config.run(host.options(file=None, as_path=None, json=False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statuses", "is_refused"),
     [
@@ -394,6 +401,7 @@ def test_only_a_unit_that_evidently_starts_a_container_is_refused(
     expect_refusal(host, host.configure("app", **keys), is_refused, "help compose")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statuses",
     [
@@ -419,6 +427,7 @@ def test_an_alias_that_disabling_removes_is_refused_without_advice_to_disable_it
     assert "disable " not in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", ["app.target", "app.service"])
 def test_a_listed_unit_or_part_that_refuses_a_manual_stop_is_refused(host, unit):
     host.statuses = {"app.target": UnitStatus(members=("app.service",)), "app.service": UnitStatus()}
@@ -432,6 +441,7 @@ def test_a_listed_unit_or_part_that_refuses_a_manual_stop_is_refused(host, unit)
 FENCED = {"fence": {"run": "true", "required": True}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "keys", "is_refused"),
     [
@@ -447,6 +457,7 @@ def test_a_sandbox_that_hides_a_disk_is_refused(host, status, keys, is_refused):
     expect_refusal(host, host.configure("srv.mount", **FENCED, **keys), is_refused, "sandbox", hardened=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keys", "options"), [({"hardened": True}, {}), ({}, {"hardened": True})])
 def test_such_a_sandbox_is_not_added_to_a_running_site(host, keys, options):
     host.statuses = {"srv.mount": DISK}
@@ -458,6 +469,7 @@ def test_such_a_sandbox_is_not_added_to_a_running_site(host, keys, options):
         host.install(**options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "is_part", "is_refused"),
     [(15, True, False), (16, True, True), (40, True, True), (40, False, False)],
@@ -478,6 +490,7 @@ def test_an_ordering_cycle_is_refused(host):
     expect_refusal(host, host.configure("app"), True, "ordering cycle")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("delay", "is_refused"), [(0, True), ("499 ms", True), ("500 ms", False)])
 def test_units_need_half_a_second_to_stop(host, delay, is_refused):
     expect_refusal(host, host.configure("app", **{"takeover delay": delay}), is_refused, "takeover delay")

@@ -61,6 +61,7 @@ def test_append_size_is_exact(leader):
         assert len(encode_message(append)) == len(encode_message(append._replace(entries=()))) + size(append)
 
 
+@pytest.mark.slow
 def test_empty_entries_count_toward_the_in_flight_limit(leader, monkeypatch):
     monkeypatch.setattr(PeerProgress, "IN_FLIGHT_LIMIT", 1 << 18)
     for request in range(25_000):
@@ -156,6 +157,7 @@ def test_a_long_log_is_applied_in_steps_and_reads_wait_for_it():
     assert [ready.reads for ready in readies[3:]] == [(), ((7, 3 * APPLY_STEP),), ()]
 
 
+@pytest.mark.slow
 def test_proposals_over_the_uncommitted_limit_are_refused(leader):
     count = UNCOMMITTED_LIMIT // (ENTRY_OVERHEAD + len(BODY)) + 1
     leader.propose(count + 10)
@@ -173,6 +175,7 @@ def test_committed_entries_do_not_count_toward_the_limit(leader):
     assert leader.core._state.leading.uncommitted_bytes == 0
 
 
+@pytest.mark.slow
 def test_overwritten_entries_do_not_count_toward_the_limit(leader):
     leader.propose(UNCOMMITTED_LIMIT // len(BODY))
     entries = (Entry(3, 3, NOOP, b""),)

@@ -53,11 +53,13 @@ def world(tmp_path, monkeypatch):
     world.close()
 
 
+@pytest.mark.slow
 def test_a_working_fence_is_tested_hourly(world):
     assert world.minutes_of_runs(130) == [0, 60, 120]
     assert world.failing == []
 
 
+@pytest.mark.slow
 def test_a_failing_test_is_repeated_twice_and_then_hourly(world):
     assert world.minutes_of_runs(130, FAILED) == [0, 1, 6, 66, 126]
     assert world.failing == [H2]
@@ -83,6 +85,7 @@ def test_a_request_during_a_round_starts_another(world):
     assert len(FakeProcess.started) == 2
 
 
+@pytest.mark.slow
 def test_removing_the_test_ends_its_failure_and_its_runs(world):
     exit_all(FAILED)
     world.loop.run(60_000)

@@ -136,6 +136,7 @@ def test_nul_byte_is_removed_from_the_reason(loop):
     assert hook_environment({}, document)["RAFTCTL_REASON"] == "ab"
 
 
+@pytest.mark.slow
 def test_non_ascii_reason_works_in_the_c_locale():
     """A reason may contain the output of a check."""
     document = INPUT._replace(reason="l\u2019h\u00f4te est plein")

@@ -423,6 +423,7 @@ def test_remote_action_fails_when_the_target_disconnects(cluster):
     )
 
 
+@pytest.mark.slow
 def test_remote_action_survives_a_leader_change(cluster):
     one, two = cluster.others
     token = cluster.request(one, two)

@@ -68,6 +68,7 @@ def test_exit_entry_does_not_move_past_a_clock_step(path):
     ]
 
 
+@pytest.mark.slow
 def test_torn_tail_loses_only_one_entry(path):
     line = len(history_file._line(entry(2)))
     for cut in range(1, line + 1):

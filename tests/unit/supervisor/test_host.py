@@ -289,6 +289,7 @@ def test_p5_resources_never_wait_for_notification_hooks(make):
     assert world.done == [1] and FakeProcess.started[0].is_running
 
 
+@pytest.mark.slow
 def test_an_expired_lease_is_a_state_change_even_if_the_node_is_silent(make):
     world = make("state")
     world.lead(5)

@@ -40,6 +40,7 @@ def test_checkout_has_resources_next_to_the_package():
     assert read_resource("units/raftctl.service") == (TOP / "units/raftctl.service").read_bytes()
 
 
+@pytest.mark.slow
 def test_installation_has_resources_inside_the_package(tmp_path):
     copy_package(tmp_path / "site/raftctl")
     shutil.copytree(TOP / "units", tmp_path / "site/raftctl/units")

@@ -32,6 +32,7 @@ def test_healthy_cluster_prints_one_line_per_check(cli):
     assert [line.split()[:2] for line in out.splitlines()] == [["ok", "cluster"], ["ok", "hooks"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("result", ["problem", "unknown"])
 def test_problem_or_unknown_result_exits_with_1_and_prints_a_hint(cli, result):
     found = [{"check": "disk", "result": result, "text": "h2: slow", "hint": "on h2: dmesg"}]

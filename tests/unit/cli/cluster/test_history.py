@@ -39,6 +39,7 @@ TIME                     TERM  LEADER  EVENT      CAUSE
 """
 
 
+@pytest.mark.slow
 def test_entries_are_printed_as_a_table(cli):
     daemon = FakeDaemon(history={"entries": [FIRST, SECOND]})
     assert cli(daemon, "history", "--limit", "7") == (0, TABLE, "")
@@ -49,6 +50,7 @@ def test_only_an_operator_is_named(cli):
     assert "supervisor" not in cli(daemon, "history")[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "count, arguments, shown, note",
     [
@@ -90,6 +92,7 @@ def test_since_rejects_anything_else(cli, text):
     assert cli(FakeDaemon(), "history", "--since", text)[0] == 2
 
 
+@pytest.mark.slow
 def test_an_election_shows_the_time_of_its_cause(cli):
     daemon = FakeDaemon(history={"entries": [dict(SECOND, causeTime="2026-12-01T08:00:00.000Z")]})
     assert "votes 2/3, at 2026-12-01 08:00:00 UTC" in cli(daemon, "history")[1]
@@ -107,6 +110,7 @@ def test_an_empty_history_prints_nothing(cli):
     assert cli(FakeDaemon(history={"entries": []}), "history") == (0, "", "")
 
 
+@pytest.mark.slow
 def test_file_is_read_if_the_daemon_is_down(tmp_path, capfd):
     config = tmp_path / "n.json"
     config.write_text(json.dumps({"address": "tcp://127.0.0.1:8089", "dataDir": str(tmp_path)}))

@@ -39,6 +39,7 @@ def test_join_waits_to_become_a_voter_and_prints_cluster_nodes(cli):
     assert (sent["address"], sent["discardData"]) == (TARGET, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "line", "message"),
     [
@@ -127,11 +128,13 @@ def test_join_json_output(cli):
     }
 
 
+@pytest.mark.slow
 def test_join_survives_the_node_restart(cli):
     assert cli(joining(None, {"code": "stopping"}, JOINED), "join", TARGET)[0] == 0
     assert cli(FakeDaemon(state=[ALONE, JOINED], join=None, status=STATUS), "join", TARGET)[0] == 0
 
 
+@pytest.mark.slow
 def test_join_fails_if_the_node_stays_in_its_former_cluster(cli):
     status, out, errors = cli(joining(LEAVING), "join", TARGET, "--timeout", "0.2")
     assert (status, out) == (5, "")
@@ -160,6 +163,7 @@ class Clock:
         self._now_s += max(span_s, 0.001)
 
 
+@pytest.mark.slow
 def test_transient_reason_is_reported_once(cli, monkeypatch):
     monkeypatch.setattr(members, "time", Clock())
     monkeypatch.setattr(members, "_POLL_INTERVAL_S", 2.0)
@@ -245,6 +249,7 @@ def removing(left, lock_holder=None, **replies):
     return FakeDaemon(remove=left, get=entry if lock_holder else {"code": "not_found"}, **replies)
 
 
+@pytest.mark.slow
 def test_remove_prints_the_remaining_members(cli):
     daemon = removing(REMOVED)
     assert cli(daemon, "remove", TARGET) == (
@@ -280,6 +285,7 @@ def test_leave_removes_an_admitted_node_that_has_no_log_yet(cli):
     assert [request["action"] for request in daemon.requests[:3]] == ["state", "status", "remove"]
 
 
+@pytest.mark.slow
 def test_remove_reports_a_held_restart_lock_without_releasing_it(cli):
     """A later upgrade would block on the lock, but releasing it could roll out a faulty release."""
     daemon = removing(REMOVED, lock_holder=TARGET)

@@ -42,6 +42,7 @@ def with_reports(**reports):
     return [dict(row, report={**row["report"], **reports.get(row["name"], {})}) for row in MEMBERS[:2]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", [None, "h2"])
 @pytest.mark.parametrize(
     "code, version, is_named",
@@ -338,6 +339,7 @@ def test_check_reports_ok_warning_or_critical(reply, expected):
     assert evaluate(reply) == expected
 
 
+@pytest.mark.slow
 def test_check_always_prints_one_line_on_standard_output(cli, tmp_path):
     daemon = FakeDaemon(status=HEALTHY)
     assert cli(daemon, "status", "--check") == (
@@ -356,6 +358,7 @@ def test_check_always_prints_one_line_on_standard_output(cli, tmp_path):
     assert (found, out[:18], errors) == (3, "RAFTCTL UNKNOWN - ", "")
 
 
+@pytest.mark.slow
 def test_check_reports_its_own_setup_errors_as_unknown(cli, tmp_path, monkeypatch):
     broken = tmp_path / "broken.json"
     broken.write_text("{")
@@ -378,6 +381,7 @@ def test_watch_and_json_are_mutually_exclusive(cli):
     assert cli(FakeDaemon(), "status", "--watch", "--json")[0] == 2
 
 
+@pytest.mark.slow
 def test_watch_shows_leader_changes_and_survives_a_daemon_restart(cli, monkeypatch):
     sleeps = []
 
@@ -398,6 +402,7 @@ def test_watch_shows_leader_changes_and_survives_a_daemon_restart(cli, monkeypat
     assert out.count("2026-12-01 09:00:02 UTC") == 3
 
 
+@pytest.mark.slow
 def test_watch_omits_the_history_for_a_user_who_may_not_read_it(cli, monkeypatch):
     screens = []
 
@@ -473,6 +478,7 @@ def test_commands_use_any_node_that_is_in_the_cluster(tmp_path, capfd):
     assert {request["action"] for request in outside.requests} == {"state"}
 
 
+@pytest.mark.slow
 def test_status_queries_only_enough_nodes_to_cover_the_file(tmp_path, capfd):
     """h1 and h2 form a cluster, h3 is not in one, and h4 is down."""
     state = dict(
@@ -539,6 +545,7 @@ def test_hung_node_delays_a_request_only_briefly(tmp_path, monkeypatch):
     assert waits_s == [0.2]
 
 
+@pytest.mark.slow
 def test_nodes_are_probed_in_parallel(tmp_path):
     barrier = threading.Barrier(3)
 

@@ -15,6 +15,7 @@ from raftctl.cli.main import main
 MET = {"waitedMs": 12, "leader": "tcp://h1:8089", "term": 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "condition, fields",
     [

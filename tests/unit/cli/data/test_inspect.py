@@ -347,6 +347,7 @@ def write_log(tmp_path, entries):
     return path
 
 
+@pytest.mark.slow
 def test_log_shows_a_stop_failed_entry(tmp_path, capfd):
     path = write_log(
         tmp_path,

@@ -34,6 +34,7 @@ def value_of(raw):
         return {"key": "k", "value": base64.b64encode(raw).decode(), "encoding": "base64", "revision": 7}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("raw", (b"hello", b"", "größe".encode(), BINARY))
 def test_get_prints_only_the_value(cli, raw):
     assert cli(FakeDaemon(get=value_of(raw)), "get", "k") == (0, raw, b"")
@@ -75,12 +76,14 @@ def test_control_characters_in_an_error_are_escaped(cli):
     assert cli(FakeDaemon(put=refused), "put", "k", "v") == (1, b"", expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("raw", (b"hello", BINARY))
 def test_get_json_is_key_value_and_revision(cli, raw):
     status, out, _ = cli(FakeDaemon(get=value_of(raw)), "get", "k", "--json")
     assert (status, json.loads(out)) == (0, value_of(raw))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "stale"), (((), False), (("--stale",), True)))
 def test_get_is_stale_only_on_request(cli, flags, stale):
     daemon = FakeDaemon(get=value_of(b""))
@@ -88,6 +91,7 @@ def test_get_is_stale_only_on_request(cli, flags, stale):
     assert daemon.requests[0]["stale"] is stale
 
 
+@pytest.mark.slow
 def test_keys_joins_the_pages_of_a_stream(cli):
     pages = [{"keys": ["a", "a\n"], "more": True}, {"keys": ["ä"], "more": False}]
     daemon = FakeDaemon(keys={"stream": "keys", "pages": pages})
@@ -97,6 +101,7 @@ def test_keys_joins_the_pages_of_a_stream(cli):
     assert json.loads(out) == {"keys": ["a", "a\n", "ä"]}
 
 
+@pytest.mark.slow
 def test_printed_keys_are_unambiguous(cli):
     keys = ["a\nb", "a\\nb", "\x1b[2J", "a\\", "a b"]
     daemon = FakeDaemon(keys={"keys": keys, "more": False})
@@ -128,6 +133,7 @@ def test_get_rejects_an_unknown_encoding(cli):
     assert (status, out) == (3, b"") and b"zip" in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("raw", (b"hello", b"", "größe".encode(), b"\xff", b"-5"))
 def test_put_sends_the_bytes_of_the_argument(cli, raw):
     daemon = FakeDaemon(put={"revision": 12})
@@ -139,6 +145,7 @@ def test_put_sends_the_bytes_of_the_argument(cli, raw):
     assert "ifRev" not in sent and not sent["ifAbsent"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("raw", (b"a\nb", BINARY, b"v" * 262144))
 def test_put_dash_sends_standard_input(cli, monkeypatch, raw):
     monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=io.BytesIO(raw)))
@@ -156,6 +163,7 @@ def test_p9_put_rejects_oversized_input_before_sending(cli, monkeypatch):
     assert b"262144" in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "fields"),
     (
@@ -203,6 +211,7 @@ ENTRIES = [
 ]
 
 
+@pytest.mark.slow
 def test_several_keys_use_one_request_and_print_one_line_each(cli):
     daemon = FakeDaemon(read={"entries": ENTRIES, "more": False})
     assert cli(daemon, "get", "a/\n", "a/1") == (0, b"a/1\tx\\ty\\\\\na/\\n\t\\xff\n", b"")
@@ -233,6 +242,7 @@ def test_undecided_key_is_not_reported_as_missing(cli):
     assert status == 4 and b"no such key" not in errors and errors.endswith(b": b\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "key", "value"),
     [
@@ -262,6 +272,7 @@ def test_truncated_stream_prints_nothing(cli):
     assert cli(daemon, "keys", "--timeout", "0.1")[:2] == (3, b"")
 
 
+@pytest.mark.slow
 def test_get_takes_more_keys_than_fit_into_a_request(cli):
     named = [{"key": f"a/{number:01000}", "value": "v", "revision": 7} for number in range(1100)]
     daemon = FakeDaemon(read={"entries": [*named, *ENTRIES], "more": False, "undecided": ["a/2"]})

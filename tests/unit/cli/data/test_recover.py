@@ -336,6 +336,7 @@ def test_write_error_is_reported_and_keeps_the_old_data(
     assert open_directory(str(tmp_path / "kept"), new_instance=lambda: "fresh").identity.instance == "i1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code, status", [(errno.EDQUOT, 4), (errno.EROFS, 2), (errno.EPERM, 6)])
 def test_write_errors_have_the_same_exit_status_in_all_commands(tmp_path, monkeypatch, capfd, code, status):
     def fail(*_, **__):
@@ -409,6 +410,7 @@ class RunningCluster(FakeDaemon):
         return super().reply(request)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replace", [[], ["--replace"]])
 @pytest.mark.parametrize("term, revision, exit_status", [(4, 1000, 1), (9, 40, 1), (5, 41, 0)])
 def test_a_restore_into_a_cluster_that_is_behind_the_backup_is_refused(
@@ -421,6 +423,7 @@ def test_a_restore_into_a_cluster_that_is_behind_the_backup_is_refused(
     assert daemon.requests[0]["action"] == "keys", "a follower's status is current only after a read"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster, warns", [("c1", False), ("c2", True)])
 def test_a_restore_into_another_cluster_warns_about_fencing_tokens(backup, tmp_path, capfd, cluster, warns):
     daemon = RunningCluster(running_status(cluster=cluster))

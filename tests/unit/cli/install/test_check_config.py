@@ -287,6 +287,7 @@ def test_non_root_service_may_own_its_scripts(tmp_path, script, capfd):
     assert "belongs to user 65534" in refused(config(tmp_path, events={"leader": "leader.sh"}), capfd)
 
 
+@pytest.mark.slow
 @as_root
 @pytest.mark.parametrize("command", ["sh -c '{} || exit 1'", "timeout 5 {}", "nice /bin/sh {}"])
 def test_untrusted_script_behind_a_wrapper_gets_a_warning(tmp_path, script, capfd, command):

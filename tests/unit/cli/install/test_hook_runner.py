@@ -223,6 +223,7 @@ OTHER = "tcp://127.0.0.1:8090"
 THIRD = "tcp://127.0.0.1:8091"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "event, state, previous, leader, member",
     [
@@ -287,6 +288,7 @@ def test_script_gets_the_leader_that_the_daemon_reports(named_leader, event, lea
     assert named_leader(event, leader) == leader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("active", [THIRD, OWN, None])
 def test_script_gets_the_active_host_as_the_leader_during_a_pause(named_leader, active):
     assert named_leader("follower", OTHER, {"since": "2026-01-01T00:00:00Z", "runsAt": active}) == active
@@ -297,6 +299,7 @@ def test_event_that_implies_its_leader_ignores_the_daemons(named_leader, event, 
     assert named_leader(event, THIRD) == implied
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "written, event",
     [("leader-change", "leader change"), ("quorumLost", "quorum lost"), ("heartbeat_timeout", "candidate")],

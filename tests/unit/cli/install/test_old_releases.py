@@ -42,6 +42,7 @@ def test_an_upgrade_from_2_0_0_and_a_host_that_is_already_upgraded_are_not_refus
     assert old_releases.check_status(status_of(*versions)) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -77,6 +78,7 @@ def test_a_new_host_joins_an_older_member_only_beside_an_upgraded_one(world, mon
     assert (status, world.unit.exists()) == ((USAGE, False) if is_refused else (0, True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "is_installed", "status"), [("1.6.19", True, USAGE), ("1.6.19", False, 0), ("2.0.0", True, 0)]
 )

@@ -39,6 +39,7 @@ def test_each_recipe_is_listed_in_one_line(capfd):
     assert ["postgresql", "PostgreSQL on a shared disk"] in rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_a_recipe_comes_out_as_it_is_in_the_checkout(tmp_path, capfd, name):
     assert main(["recipe", name, str(tmp_path / "new")]) == 0
@@ -60,6 +61,7 @@ def test_other_files_in_the_directory_are_kept(tmp_path):
     assert files(tmp_path) == {"notes": (b"mine", False), **files(RECIPES / "compose")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("existing", ["app.service", "app.sh", "setup"])
 def test_nothing_is_written_if_one_file_exists(tmp_path, capfd, existing):
     (tmp_path / existing).write_text("mine")
@@ -87,6 +89,7 @@ def test_a_write_that_fails_leaves_nothing_behind(tmp_path):
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments, message",
     [

@@ -44,6 +44,7 @@ def world(tmp_path, monkeypatch, permanent_files):
     return World(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has more to lose than who can write the files")
 @pytest.mark.parametrize(
     "file, problem",
@@ -157,6 +158,7 @@ def test_changed_unit_is_replaced_and_a_restart_is_suggested(world, capsys):
     assert " svcrestart\n" in stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["1.0.0", __version__])
 def test_a_restart_is_suggested_if_the_service_runs_another_version(world, capsys, version):
     world.systemctl(active=0)
@@ -232,6 +234,7 @@ def install_with_data(world, data, **keys):
     return world.directory / "new" / os.path.basename(world.config)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["move", "copy", "link"])
 def test_force_never_starts_a_member_empty_because_its_file_has_moved(world, how):
     new = install_with_data(world, world.directory / "data", dataDir="data")
@@ -257,6 +260,7 @@ def test_force_replaces_the_service_of_another_cluster(world):
     assert world.install(config=write_config(new.parent, {**SINGLE, **keys}), force=True) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("in_previous", "in_new", "is_moved"),
     [
@@ -284,6 +288,7 @@ def test_no_hint_moves_data_from_or_to_a_shared_directory(world, in_previous, in
     assert ("; move it " in str(caught.value)) == is_moved
 
 
+@pytest.mark.slow
 def test_data_move_is_suggested_before_removing_the_old_unit(world):
     previous = world.directory / "previous"
     new = world.directory / "new"
@@ -301,6 +306,7 @@ def test_data_move_is_suggested_before_removing_the_old_unit(world):
     assert world.install() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("force", [False, True])
 def test_new_port_is_refused_until_the_data_is_moved(world, monkeypatch, force):
     monkeypatch.setattr("raftctl.config.locate.SYSTEM_UNITS", str(world.units))
@@ -621,6 +627,7 @@ def files_below(directory):
     return {str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 def test_the_single_file_installs_pages_completions_and_group_and_removes_them(world, shared, capsys):
     assert world.install(dry_run=True) == 0 and not shared.exists()
     assert f"  write manual pages and completions into {shared}\n" in capsys.readouterr().err
@@ -657,6 +664,7 @@ def test_failure_to_install_shared_files_is_not_fatal(world, shared, capsys):
     assert world.uninstall() == 0
 
 
+@pytest.mark.slow
 def test_shared_files_and_group_are_kept_while_in_use(world, shared):
     world.install()
     (world.directory / "group").write_text("alice")

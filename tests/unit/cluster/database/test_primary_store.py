@@ -22,6 +22,7 @@ def remove_key(server):
     server.boot()
 
 
+@pytest.mark.slow
 def test_a_server_without_the_key_does_not_lead_until_it_has_left_all_servers():
     site = running()
     h1, h2 = site.servers
@@ -61,6 +62,7 @@ def test_p10_an_unreadable_record_promotes_nobody_but_the_operators_choice(value
     site.until(lambda: site.primaries == [h1])
 
 
+@pytest.mark.slow
 def test_a_frame_is_made_safe_to_display_or_rejected():
     site = running()
     h1, h2, _ = site.nodes

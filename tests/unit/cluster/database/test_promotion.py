@@ -48,6 +48,7 @@ def test_a_unit_that_fails_with_its_database_does_not_block_the_failover():
     assert site.until(lambda: site.primaries == [h2]) <= 40
 
 
+@pytest.mark.slow
 def test_after_the_database_has_failed_a_successor_waits_only_briefly_for_the_last_write():
     site = running()
     h1, h2 = site.servers

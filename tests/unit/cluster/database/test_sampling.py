@@ -80,6 +80,7 @@ def test_p10_a_primary_that_is_lost_during_a_pause_has_no_automatic_successor():
     assert (site.primaries, h2.unfit) == ([], UnfitReason.UNWATCHED)
 
 
+@pytest.mark.slow
 def test_a_failover_works_again_after_a_pause():
     site = running()
     h1, h2 = site.servers

@@ -19,6 +19,7 @@ def report(host, *stops):
     return idle
 
 
+@pytest.mark.slow
 def test_runs_that_all_hosts_report_at_once_reach_every_host():
     world, leader = bootstrapped()
     hosts = list(world.nodes.values())

@@ -281,6 +281,7 @@ def test_p6_leader_without_resources_closes_the_record_of_a_dead_host():
         assert (new.replies[token].code, new.replies[token].value) == (None, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "body",
     [

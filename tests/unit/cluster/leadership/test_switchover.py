@@ -371,6 +371,7 @@ def prefer(three, **eligibility):
     return other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "begin, is_requested",
     [

@@ -103,6 +103,7 @@ def test_leave_removes_the_local_host(tmp_path):
     assert world.leaders(), f"the wrong member was removed: {answer}"
 
 
+@pytest.mark.slow
 def test_removing_a_waiting_wiped_host_spares_the_member_that_had_its_address():
     world, leader = bootstrapped(5)
     kept, wiped, *_ = (node for node in world.nodes.values() if node is not leader)

@@ -144,6 +144,7 @@ def test_p3_entries_that_may_be_committed_count_as_data(removed):
     assert join(gone, "tcp://h:9").reason is RefusalReason.MAY_HAVE_DATA
 
 
+@pytest.mark.slow
 def test_removed_node_rejoins_as_a_new_instance(removed):
     leader, gone = removed
     before = list(gone.log)

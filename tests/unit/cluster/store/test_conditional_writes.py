@@ -29,6 +29,7 @@ def raft_leaders(world):
     return [node for node in world.nodes.values() if node.alive and node.replica.core.role == "leader"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_each_handover_takes_two_entries_however_many_wait(count):
     world, leader = bootstrapped(count)
@@ -79,6 +80,7 @@ def test_condition_that_becomes_true_during_its_read_is_proposed():
     assert response().code is None
 
 
+@pytest.mark.slow
 def test_write_behind_one_that_a_new_leader_replaces_gets_an_answer():
     world, old = bootstrapped()
     heal = cut(world, old)

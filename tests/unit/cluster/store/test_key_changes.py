@@ -69,6 +69,7 @@ def test_age_restarts_after_a_restart(world):
     assert 0 < age_on(world, follower) <= 700
 
 
+@pytest.mark.slow
 def test_age_restarts_after_a_snapshot_install(world):
     leader, away, _other = by_role(world)
     away.kill()

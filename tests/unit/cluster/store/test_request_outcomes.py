@@ -55,6 +55,7 @@ def two_leaders(world, old):
 # --- drain
 
 
+@pytest.mark.slow
 def test_drain_does_not_report_an_interim_leader_during_a_slow_stop(tmp_path):
     three = ThreeNodes()
     index = three.start_resources()
@@ -110,6 +111,7 @@ def test_drain_overtaken_by_undrain_is_reported_as_canceled(tmp_path):
 # --- remove
 
 
+@pytest.mark.slow
 def test_uncommitted_removal_does_not_make_a_retry_report_not_found():
     world, leader = bootstrapped()
     other = next(node for node in world.nodes.values() if node is not leader)

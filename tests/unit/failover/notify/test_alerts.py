@@ -192,6 +192,7 @@ def test_first_report_of_an_outage_does_not_wait(world, is_relay_up):
     assert "cleared: h2 down" in world.last.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down_s, up_s", [(1, 1), (1, 5), (8, 2), (30, 12)])
 def test_crash_loop_is_one_outage(world, down_s, up_s):
     for term in range(1, 100):

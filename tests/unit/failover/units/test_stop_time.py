@@ -34,6 +34,7 @@ def first_kill_s(stop, statuses, start_s=0):
     return min(second for second, step in signals(stop, statuses, start_s, 200).items() if step.kill)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", ["stop", "stop-sigterm", "stop-post", "final-sigterm"])
 def test_nothing_is_killed_while_systemd_times_a_step_of_the_stop(phase):
     assert not signals(UnitStop(WEB, 0), STOPPING._replace(phase=phase), 0, 3600)

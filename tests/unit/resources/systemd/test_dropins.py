@@ -168,6 +168,7 @@ def test_p6_svcrestart_adds_a_missing_spare(machine, lost):
     assert f"ConditionPathExists={machine.flag}" in spare(machine, "a.service").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reverted", [False, True])
 @pytest.mark.parametrize("is_uninstalled", [False, True])
 def test_a_unit_that_is_no_longer_managed_loses_its_spare(machine, is_reverted, is_uninstalled):
@@ -312,6 +313,7 @@ def test_the_order_that_release_1_6_14_omitted_is_reported_until_it_is_restored(
     assert check_config.dropin_warnings(loaded.nodes[0]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("listed", "statuses"),
     [
@@ -470,6 +472,7 @@ def test_an_fstab_entry_without_noauto_is_reported(machine, entry, unit, is_repo
     assert bool(find_unit_warnings(machine.configure(unit).nodes[0])) is is_reported
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "services, members, is_refused",
     [
@@ -496,6 +499,7 @@ def follow_advice(machine):
     subprocess.run(["sh", "-c", disable_hint("a.service")], check=True, timeout=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disable", [follow_advice, Machine.uninstall])
 @pytest.mark.parametrize("target", ["/opt/my app/a.service", "../opt/a.service", "/opt/production.service"])
 def test_a_linked_unit_is_disabled_but_not_deleted(machine, disable, target):
@@ -551,6 +555,7 @@ def pool(size, *others):
     return {"pool.target": UnitStatus(members=parts, pulls_in=parts), **dict.fromkeys(parts, PART)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [unlist, Machine.uninstall])
 def test_a_group_is_kept_loaded_while_it_is_managed_without_a_change_to_the_service(machine, release):
     machine.statuses = pool(17)
@@ -571,6 +576,7 @@ def test_a_group_is_kept_loaded_while_it_is_managed_without_a_change_to_the_serv
     assert not pins.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statuses, is_pinned",
     [
@@ -602,6 +608,7 @@ def test_a_group_of_medium_size_keeps_its_pin_only_without_a_timer(machine, stat
     assert pin.exists() == is_pinned
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after, is_pinned", [("web.service", False), ("job.timer", True)])
 def test_no_pin_keeps_the_timer_of_another_group_loaded(machine, after, is_pinned):
     parts = "web.service", "job.timer"
@@ -616,6 +623,7 @@ def test_no_pin_keeps_the_timer_of_another_group_loaded(machine, after, is_pinne
     assert (machine.units / "system.slice.d").exists() == is_pinned
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "parts, is_pinned, harm",
     [(16, False, None), (17, False, "outlast"), (32, False, "outlast"), (33, True, "repeat")],
@@ -649,6 +657,7 @@ def test_a_part_counts_for_its_group_even_if_it_is_listed_too(machine):
     assert (machine.units / "system.slice.d" / "50-raftctl-app.target.conf").exists()
 
 
+@pytest.mark.slow
 def test_planning_a_pin_queries_no_unit_twice(machine, monkeypatch):
     machine.statuses = pool(33, "job.timer")
     loaded = machine.configure("pool.target")

@@ -105,6 +105,7 @@ def machine(tmp_path, monkeypatch):
         made.process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("shellcheck"), reason="shellcheck is not installed")
 def test_shellcheck_finds_nothing_wrong_with_the_script():
     done = subprocess.run(["shellcheck", "--norc", SCRIPT], capture_output=True, text=True, check=False)

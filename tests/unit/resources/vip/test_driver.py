@@ -204,6 +204,7 @@ def test_a_vip_without_an_interface_fails_only_when_its_process_falls_silent(mak
     world.until(lambda: world.report.failures)
 
 
+@pytest.mark.slow
 def test_an_added_vip_without_an_interface_fails_alone(make, tmp_path):
     world = make()
     world.run_as_leader()
