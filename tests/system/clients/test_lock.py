@@ -7,7 +7,7 @@ import os
 import signal
 
 import pytest
-from support.live.cluster import WAIT_TIMEOUT_S, Cluster, has_exited, wait_for
+from support.live.cluster import SHORT_ELECTIONS, WAIT_TIMEOUT_S, Cluster, has_exited, wait_for
 from support.live.escaping_programs import Daemon
 
 from raftctl.util import process_groups
@@ -243,7 +243,15 @@ def test_orphans_are_reaped_while_the_command_runs(cluster, job):
     wait_for(lambda: not process_groups.parent(job.pids[1]), "the orphan is reaped")
 
 
-def test_holder_and_waiter_survive_a_leader_change(cluster, job):
+@pytest.fixture
+def prompt_cluster(tmp_path_factory):
+    """A cluster whose election after the loss of a host fits into a lock's TTL many times."""
+    with Cluster(tmp_path_factory.mktemp("prompt"), 3, **SHORT_ELECTIONS) as cluster:
+        yield cluster.start()
+
+
+def test_holder_and_waiter_survive_a_leader_change(prompt_cluster, job):
+    cluster = prompt_cluster
     leader = cluster.leader()
     first, second = (host for host in cluster.hosts if host is not leader)
     holder = job.hold(first, "echo $$ > pids; until [ -e finish ]; do sleep 0.05; done", "--ttl", "20")

@@ -217,6 +217,7 @@ def test_p10_the_writes_of_an_emergency_start_win_and_the_old_primary_saves(surv
         site.h2.kill()
         site.db2.restart()
         site.h2.start()
+        site.until(lambda: site.h2.request("state")["term"])  # or the others could elect h1 without it
     site.h1.start()
     site.witness.start()
     site.wait_for_primary(site.h2, site.db2)
