@@ -17,7 +17,14 @@ def pair(tmp_path):
     with Pair(tmp_path).start() as pair:
         pair.wait_for_primary(0)
         pair.wait_for_replica(1)
+        wait_for(lambda: may_switch_over(pair.hosts[0]), "the leader knows that h2 is eligible")
         yield pair
+
+
+def may_switch_over(leader):
+    status = leader.request("status")
+    is_eligible = any(row["name"] == "h2" and not row["ineligible"] for row in status["members"])
+    return is_eligible and status["resources"]["state"] == "running"
 
 
 def failure(host, *args):
