@@ -241,6 +241,7 @@ class UpgradeReply(NamedTuple):
 
 class TransferRequest(NamedTuple):
     to: Optional[str] = None  # None: the best candidate
+    for_restart: bool = False  # the leader restarts anyway, so a loss of its database does not refuse this
 
 
 class LeaderReply(NamedTuple):

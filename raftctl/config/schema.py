@@ -22,6 +22,7 @@ from raftctl.config.defaults import COMMAND_HOST, SERVICE_NAME
 from raftctl.config.formats import DURATION, ENDPOINT, FLAG, LIST, NUMBER, SIZE, TEXT, VIPS, ValueFormat
 from raftctl.config.spelling import fold, why_unknown
 from raftctl.config.vips import VirtualAddress
+from raftctl.failover.database.findings import LOSSES
 from raftctl.failover.model import Script
 from raftctl.failover.notify.event_names import EVENTS, FENCE_TEST, FOLLOWER_HOOK, LEGACY_NAMES, PACKET_EVENTS
 from raftctl.util import addresses, quantities
@@ -84,6 +85,10 @@ class Replication(NamedTuple):
 
     agent: Script
     max_lag_ns: int = MAX_LAG_NS
+    cluster: str = ""
+    network: str = ""
+    is_builtin: bool = False
+    """`agent` only names an agent in this program, so it is not among the scripts."""
 
 
 class NodeConfig(NamedTuple):
@@ -152,6 +157,7 @@ class NodeConfig(NamedTuple):
     """A subnet in canonical form, such as "192.168.9.0/24"."""
     same: tuple[str, ...] = ()
     """The paths that must be equal on all servers, and then the exclusions, which begin with "!". Sorted."""
+    accepted_losses: tuple[str, ...] = ()
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
@@ -501,6 +507,23 @@ def user(value: Any) -> str:
     return written
 
 
+def _matching(pattern: str, example: str) -> Callable[[Any], str]:
+    def parse(value: Any) -> str:
+        if not re.fullmatch(pattern, text(value, example), re.ASCII):
+            raise _expected(f"a value such as {example}", value)
+        return str(value)
+
+    return parse
+
+
+def _loss(value: Any) -> str:
+    written = text(value, '"unlogged tables"')
+    found = next((name for name in LOSSES if fold(name) == fold(written)), None)
+    if found is None:
+        raise UsageError(why_unknown(written, "loss", LOSSES))
+    return found
+
+
 # --- parsers of scripts: hooks and health checks
 
 _NAMES = {fold(name): event for name, event in (*zip(EVENTS, EVENTS), *LEGACY_NAMES.items())}
@@ -529,6 +552,8 @@ _REPLICATION_KEYS = {
     "timeout": (duration_between(quantities.SECOND, quantities.HOUR), HOOK_TIMEOUT_NS),
     # The primary's position is sampled once a second.
     "maxLag": (duration_between(3 * quantities.SECOND, quantities.HOUR), MAX_LAG_NS),
+    "cluster": (_matching(r"[0-9]+/[\w.-]+", '"15/main"'), ""),
+    "network": (_matching(r"[\w.:-]+(/[0-9]+)?", '"10.0.0.0/16"'), ""),
 }
 _FENCE_KEYS = {
     "timeout": _HOOK_KEYS["timeout"],
@@ -608,8 +633,8 @@ def parse_alert(value: Any) -> Script:
 
 def parse_replication(value: Any) -> Replication:
     """Return the settings; the path of the agent is still as written."""
-    argv, timeout_ns, max_lag_ns = _read_script(value, "/etc/raftctl/redis-agent", _REPLICATION_KEYS)
-    return Replication(Script(argv, timeout_ns), max_lag_ns)
+    argv, timeout_ns, *settings = _read_script(value, "postgres-agent", _REPLICATION_KEYS)
+    return Replication(Script(argv, timeout_ns), *settings)
 
 
 def event_named(name: str, others: Sequence[str] = ()) -> str:
@@ -747,7 +772,9 @@ def _named_scripts(_: str, pairs: Sequence[tuple[str, Script]], visit: ScriptVis
 
 
 def _agent(name: str, replication: Replication | None, visit: ScriptVisitor) -> object:
-    return replication and replication._replace(agent=visit(name, replication.agent))
+    if replication is None or replication.is_builtin:
+        return replication
+    return replication._replace(agent=visit(name, replication.agent))
 
 
 def _max_lag(node: NodeConfig) -> str:
@@ -778,6 +805,7 @@ _description = functools.partial(text, example='"My cluster"')
 _own_address = functools.partial(address, own=True)
 _units = one_or_more(unit, "units")
 _mounts = one_or_more(mount_unit, "units")
+_losses = one_or_more(_loss, "losses")
 _vips = one_or_more(virtual_addresses.parse, "addresses")
 
 _NODE = Scope.NODE
@@ -835,6 +863,7 @@ KEYS = (
         _agent,
         _max_lag,
     ),
+    Key("acceptLoss", _ANY, _losses, "accepted_losses", LIST, _RELOAD, _CANDIDATES, _DROPPED, None),
     Key("vip", _ANY, _vips, "virtual_addresses", VIPS, _RELOAD, _CANDIDATES, _DROPPED, None, _bare_vips),
     Key("priority", _ANY, priority, "priority", NUMBER, _RESTART, _LOCAL, _KEPT, None),
     Key("priorities", _ANY, priorities, "", None, _RESTART, _LOCAL, _KEPT, None),

@@ -9,8 +9,10 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
+from raftctl.failover.database.findings import DatabaseFinding, FindingKind
 from raftctl.failover.database.rules import (
     EMPTY,
+    AgentKind,
     DatabaseActivity,
     DatabaseRole,
     ReplicationStatus,
@@ -26,6 +28,12 @@ from raftctl.util.quantities import render_age
 # A shorter `follow` only points a replica at its primary, and is repeated while their link is broken.
 _COPY_MS = 3000
 _ACTIVITIES = {DatabaseActivity.SAVING: "saving its data", DatabaseActivity.FOLLOWING: "synchronizing"}
+_FINDING_CODES = {
+    FindingKind.SETTINGS: ProblemCode.DATABASE_DIFFERS,
+    FindingKind.UNPREPARED: ProblemCode.DATABASE_UNUSABLE,
+    FindingKind.UNUSABLE: ProblemCode.DATABASE_UNUSABLE,
+    FindingKind.UNHEARD: ProblemCode.DATABASE_UNUSABLE,
+}
 
 
 def to_row(server: ServerDatabase, unix_time: float, *, with_output: bool) -> DatabaseRow:
@@ -51,6 +59,8 @@ def to_row(server: ServerDatabase, unix_time: float, *, with_output: bool) -> Da
         error=error or None,
         saved=report.saved,
         offer=server.offer,
+        agent=report.agent,
+        findings=report.findings,
     )
 
 
@@ -79,7 +89,8 @@ def describe(database: DatabaseRow) -> str:
         state = f"{_render_lag(database.lag_ms)} behind"
     elif database.role is DatabaseRole.REPLICA:
         state = "empty" if database.history == EMPTY else "lag unknown"
-    return ", ".join(filter(None, (database.role.value, state, _describe_activity(database))))
+    agent = "custom agent" if database.agent is AgentKind.CUSTOM else ""
+    return ", ".join(filter(None, (database.role.value, state, _describe_activity(database), agent)))
 
 
 def _explain(database: DatabaseRow) -> str:
@@ -134,7 +145,13 @@ def find_problems(
     # A failed `position` makes the database unfit, and `follow` is retried only while there is a primary.
     covered = (Verb.POSITION.value, Verb.FOLLOW.value) if is_stuck else (Verb.POSITION.value,)
     is_alone = summary.serving and not any(database.can_take_over for _, database in databases)
+    primary = next((row.name for row in members if row.address == summary.primary), "")
     for name, database in databases:
+        for finding in database.findings:
+            code = _FINDING_CODES.get(finding.kind, ProblemCode.DATABASE_NOT_REPLICATED)
+            yield Problem(code, name, detail=finding.describe(primary), command=finding.hint)
+        if DatabaseFinding(FindingKind.UNPREPARED) in database.findings:
+            continue
         effect = "; no other host could take over" if is_alone and database.unfit else ""
         if database.error and VerbError.decode(database.error).verb not in covered:
             yield Problem(ProblemCode.DATABASE_FAILED, name, detail=database.error + effect)

@@ -98,6 +98,8 @@ def check_run(status: StatusReply, before: StatusReply, address: str, *, has_las
         # Only a monitor that passes ends that problem, so it may be left from another host.
         if problem.critical and problem.code is not ProblemCode.MONITOR_FAILING:
             raise RaftctlError(problem.problem)
+        if problem.code is ProblemCode.DATABASE_UNUSABLE and problem.host == name:
+            raise RaftctlError(problem.problem)
     if not (report and active) or report.resources.waiting_for:
         return f"the resources are not all running on {name}"
     # The host must have noted this run before the resources leave.

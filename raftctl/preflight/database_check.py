@@ -11,10 +11,13 @@ from raftctl.config.schema import NodeConfig, Replication
 from raftctl.failover.database.rules import Verb, parse_position
 from raftctl.failover.database.scheduler import VerbRun
 from raftctl.failover.notify.events import Facts
+from raftctl.postgres import layout
 from raftctl.preflight.site import Hazard, Manager, Site
+from raftctl.resources.database import builtin
 from raftctl.resources.database.driver import prepare_verb
 from raftctl.resources.process import resolve
 from raftctl.util import cgroups
+from raftctl.util.errors import RaftctlError
 from raftctl.util.quantities import SECOND
 
 _SYSTEM_UNIT = re.compile(r"/system\.slice/(?:[^/\s]+\.slice/)*([^/\s]+\.service)")
@@ -36,6 +39,28 @@ def check_service(site: Site) -> Iterator[str]:
         )
 
 
+def check_builtin(site: Site) -> Iterator[str]:
+    """Report why this host's database cannot be prepared, or its files cannot be updated."""
+    replication = site.node.replication
+    if not (replication and replication.is_builtin and site.service.is_root):
+        return
+    try:
+        plan = builtin.examine(site.node)
+    except RaftctlError as error:
+        yield f'"replication": {error}'
+        return
+    if not plan.is_prepared and plan.unit in site.units.managed:
+        yield _listed(plan.unit).text
+
+
+def _listed(unit: str) -> Hazard:
+    return Hazard(
+        "listed",
+        f'"services" manages {unit}, the database of "replication", so no replica could run',
+        'remove it, or the unit that it is a part of, from "services"',
+    )
+
+
 def check_unit(site: Site) -> Iterator[Hazard]:
     """Report a database whose unit raftctl would stop, or a reboot would stop before the switchover."""
     node = site.node
@@ -46,11 +71,7 @@ def check_unit(site: Site) -> Iterator[Hazard]:
     if unit in ("", own):
         return
     if unit in site.units.managed:
-        yield Hazard(
-            "listed",
-            f'"services" manages {unit}, the database of "replication", so no replica could run',
-            'remove it, or the unit that it is a part of, from "services"',
-        )
+        yield _listed(unit)
         return
     later = site.units.query([unit])[unit].before
     # Debian orders a PostgreSQL cluster before postgresql.service, which may have the line instead.
@@ -65,6 +86,9 @@ def check_unit(site: Site) -> Iterator[Hazard]:
 
 def _find_unit(node: NodeConfig, replication: Replication) -> str:
     """Return the system service of the process that `position` names, or "" if there is no evidence."""
+    if replication.is_builtin:
+        cluster = layout.read_site()
+        return cluster.unit if cluster else ""
     script, environment, _ = prepare_verb(node, replication.agent, Facts(), VerbRun(Verb.POSITION))
     argv = resolve(script.argv).argv
     if not argv:

@@ -49,6 +49,7 @@ class DefectKind(enum.Enum):
     UNITS_NOT_ALLOWED = enum.auto()
     UNIT_UNGUARDED = enum.auto()
     UNIT_UNAVAILABLE = enum.auto()
+    DATABASE_UNUSABLE = enum.auto()
     SOCKET_LATE = enum.auto()
     FILE_UNTRUSTED = enum.auto()
     FILE_TEMPORARY = enum.auto()
@@ -71,6 +72,7 @@ _UNSAFE = frozenset(
         DefectKind.DATA_EXPOSED,
         DefectKind.UNITS_NOT_ALLOWED,
         DefectKind.UNIT_UNGUARDED,
+        DefectKind.DATABASE_UNUSABLE,
         DefectKind.SCRIPT_UNTRUSTED,
     }
 )
@@ -127,6 +129,7 @@ RULES = (
     Rule("data-private", DefectKind.DATA_EXPOSED, file_check.check_data_private),
     Rule("unit-user", DefectKind.UNITS_NOT_ALLOWED, unit_check.check_user),
     Rule("database-service", DefectKind.UNITS_NOT_ALLOWED, database_check.check_service),
+    Rule("database", DefectKind.DATABASE_UNUSABLE, database_check.check_builtin),
     Rule("unit-loaded", DefectKind.UNIT_UNAVAILABLE, unit_check.check_loaded),
     Rule("target", DefectKind.UNIT_UNGUARDED, unit_check.check_targets),
     Rule("late-socket", DefectKind.SOCKET_LATE, order_check.check_sockets),

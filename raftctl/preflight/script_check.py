@@ -90,7 +90,7 @@ def find_unusable(node: NodeConfig) -> dict[CheckedScript, bool]:
         *([("fence", node.fence)] if node.fence else []),
         *([(FENCE_TEST, node.fence_test)] if node.fence_test else []),
         *([("alert", node.alert)] if node.alert else []),
-        *([(DATABASE, node.replication.agent)] if node.replication else []),
+        *((name, Script(each.argv, each.timeout_ns)) for name, each in node.scripts if name == DATABASE),
     )
     found = [examine(event, hook, as_root=os.geteuid() == 0) for event, hook in hooks]
     return {each: may_be_provided(node, each) for each in found if each.problem}

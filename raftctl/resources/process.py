@@ -373,6 +373,7 @@ class HookRunner:
         document: HookInput | str,
         why: str,
         on_spawn: Callable[[Group], None] | None = None,
+        make_process: Callable[..., HookProcess] | None = None,
     ) -> None:
         """Like `run`, with any input; see `HookProcess.start`. `why` is logged."""
 
@@ -386,7 +387,7 @@ class HookRunner:
         self._event = event
         self._log_event(f"starting, {why}")
         # A background process of this hook may print a line while the next hook runs.
-        self._process = self.process_type(
+        self._process = (make_process or self.process_type)(
             self._context.loop,
             lambda line: self._context.log.info("[Event: %s] %s", event, line),
             self._finished,

@@ -65,11 +65,14 @@ def serve() -> None:
             if isinstance(request, TakeSurvey):
                 secret_name = request.secret_name
                 reply = host_state.survey(request.address, secret_name)
+                reply = (
+                    reply._replace(password=host_state.read_password()) if request.wants_password else reply
+                )
             elif isinstance(request, Stage):
                 staged = host_check.stage(request, secret_name)
                 reply = staged.change
             elif isinstance(request, Conclude):
-                host_steps.conclude(request.expected, _say)
+                host_steps.conclude(request, _say)
             else:
                 host_steps.StepRunner(not_none(staged), _say).run(StepKind[request.step], request.target)
         except RaftctlError as error:

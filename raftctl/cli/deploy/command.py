@@ -5,13 +5,14 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
+import os
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Callable, TypeVar
 
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
-from raftctl.cli.deploy import plan, reverts
+from raftctl.cli.deploy import databases, plan, reverts
 from raftctl.cli.deploy.cluster_secret import SiteSecret
 from raftctl.cli.deploy.directory import SiteDirectory, read_directory
 from raftctl.cli.deploy.messages import (
@@ -28,6 +29,7 @@ from raftctl.cli.deploy.messages import (
 )
 from raftctl.cli.deploy.plan import AllChanges, AllFacts, DeployStep
 from raftctl.cli.deploy.session import AgentSession, OwnProgram
+from raftctl.postgres.layout import PASSWORD_FILE
 from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError, join_clauses
 from raftctl.util.exit_status import DONE
 from raftctl.version import __version__
@@ -117,6 +119,8 @@ class _Deployment:
         self._sessions = sessions
         self._secret = SiteSecret(site, skipped, is_dry_run=options.dry_run)
         self._has_steps = False
+        self._first_primary = ""
+        self._unsaved_password: tuple[str, bytes] | None = None  # its description and content
 
     def run(self) -> None:
         with _adding(_UNCHANGED):
@@ -126,6 +130,7 @@ class _Deployment:
                 steps = self._plan_rollback(facts, plan.choose_rollback(facts))
             else:
                 secrets = self._secret.choose(facts, rotates=self._options.rotate_secret)
+                self._choose_password(facts)
         if self._options.rollback:
             with _adding(_REPEAT):
                 self._perform(steps)
@@ -144,10 +149,27 @@ class _Deployment:
         if not self._options.dry_run:
             expected = tuple(self._site.addresses[host] for host in self._sessions if self._has_steps)
             host = max(facts, key=lambda host: facts[host].is_running)
-            request = Conclude(expected)
+            request = Conclude(expected, self._site.addresses.get(self._first_primary, ""))
             _on_all(
                 [host], lambda host: self._sessions[host].call(request, StepOutcome, lambda t: _show("", t))
             )
+
+    def _choose_password(self, facts: AllFacts) -> None:
+        if self._site.lacks_password:
+            held = databases.find_password(facts, self._site.servers)
+            content = held or f"{os.urandom(16).hex()}\n".encode()
+            self._unsaved_password = "the servers' password" if held else "a new password", content
+            self._site = read_directory(self._site.path, content)
+
+    def _save_password(self) -> None:
+        if self._unsaved_password:
+            what, content = self._unsaved_password
+            path = os.path.join(self._site.path, PASSWORD_FILE)
+            if not self._options.dry_run:
+                output.write_file(path, content)
+            verb = "would save" if self._options.dry_run else "saved"
+            output.report(f"{verb} {what} for replication as {path}; keep it private, and out of git")
+        self._unsaved_password = None
 
     def _connect(self) -> None:
         _on_all(self._sessions, lambda host: self._sessions[host].connect())
@@ -166,7 +188,8 @@ class _Deployment:
 
     def _survey(self) -> AllFacts:
         asks = {
-            host: TakeSurvey(self._site.addresses[host], self._site.secret_name) for host in self._sessions
+            host: TakeSurvey(self._site.addresses[host], self._site.secret_name, self._site.lacks_password)
+            for host in self._sessions
         }
         facts = _on_all(asks, lambda host: self._call(host, request=asks[host], reply=HostSurvey))
         plan.check_membership(facts, list(self._site.addresses.values()))
@@ -176,7 +199,11 @@ class _Deployment:
         changes = _on_all(stages, lambda host: self._call(host, request=stages[host], reply=HostChange))
         for host, change in changes.items():
             _show(host, _describe(change))
-        plan.check_vips(changes, [host for host in self._site.addresses if host not in self._site.witnesses])
+        plan.check_vips(changes, self._site.servers)
+        databases.check(changes, self._site.servers)
+        for host, text in databases.describe(changes, is_dry_run=self._options.dry_run):
+            _show(host, text)
+        self._first_primary = self._first_primary or databases.find_first_primary(changes)
         overwritten = [] if self._options.overwrite else list(plan.find_overwritten(changes))
         for line in overwritten:
             output.report(line)
@@ -201,6 +228,7 @@ class _Deployment:
             steps = plan.plan_deployment(facts, self._check(stages), site.digest)
             plan.check_quorum(facts, steps)
             self._secret.save()
+            self._save_password()
         upgrades = [index for index, step in enumerate(steps) if step.kind is StepKind.UPGRADE]
         if upgrades and not self._options.dry_run:
             with _adding(_REPEAT):

@@ -95,13 +95,16 @@ def compare(
     node = settings.loaded.nodes[0]
     served = before.nodes[0] if before and node.priority else node
     ran_before = record.running_units if wanted.is_rollback or record.is_open else ()
+    releases = _has_builtin(host.installed) and bool(node.priority) and not node.replication
     has_additions = any(any(each) for each in _additions(host, settings))
     return HostChange(
         writes=writes,
         removes=find_removed(host, wanted),
         conflicts=_find_conflicts(host, wanted),
         drops=tuple(unit for unit in served.services if unit not in node.services),
-        drops_database=bool(served.replication and not node.replication),
+        drops_database=bool(served.replication and not node.replication)
+        or (releases and not wanted.is_rollback),
+        releases_database=releases,
         reverts=reverted,
         last_operator=record.history[-1].operator if reverted else "",
         version=program.version,
@@ -134,7 +137,13 @@ def _needs_restart(host: CurrentHost, settings: WantedSettings, *, is_rollback: 
     if is_rollback and (pending.restart, pending.unit_restart) == (edit.restart, edit.unit_restart):
         return False  # the daemon never ran with what is being undone
     restarts = any(each.restart or each.unit_restart or each.unit_outdated for each in (edit, pending))
-    if is_rollback and restarts and _has_database(host.installed) != _has_database(settings.loaded):
+    is_custom = not (_has_builtin(host.installed) or _has_builtin(settings.loaded))
+    if (
+        is_rollback
+        and restarts
+        and is_custom
+        and _has_database(host.installed) != _has_database(settings.loaded)
+    ):
         # Without the key, the database stays read-only, and any server may get the VIP beside its copy.
         raise UsageError('an edit of "replication" is not rolled back', hint="see: raftctl help replication")
     return restarts
@@ -142,3 +151,7 @@ def _needs_restart(host: CurrentHost, settings: WantedSettings, *, is_rollback: 
 
 def _has_database(loaded: Config | None) -> bool:
     return bool(loaded and loaded.nodes[0].replication)
+
+
+def _has_builtin(loaded: Config | None) -> bool:
+    return bool(loaded and loaded.nodes[0].replication and loaded.nodes[0].replication.is_builtin)

@@ -15,6 +15,7 @@ from raftctl.config.json_file import read_object, read_regular
 from raftctl.config.loader import load_elsewhere
 from raftctl.config.schema import NodeConfig, OnWitness
 from raftctl.config.spelling import fold
+from raftctl.postgres.layout import AGENT, PASSWORD_FILE
 from raftctl.util.errors import UsageError, not_none
 from raftctl.util.fs import reason
 
@@ -36,14 +37,19 @@ class SiteDirectory(NamedTuple):
     witnesses: dict[str, bytes]  # the config.json from which a witness's own was derived
     secret_name: str  # "" if the configuration keeps its secret elsewhere
     needs_secret: bool
+    lacks_password: bool = False  # the servers have a built-in agent, and no file with its password
+
+    @property
+    def servers(self) -> list[str]:
+        return [host for host in self.addresses if host not in self.witnesses]
 
     @property
     def secret_path(self) -> str:
         return os.path.join(self.path, self.secret_name)
 
 
-def read_directory(path: str) -> SiteDirectory:
-    """Raises `UsageError`."""
+def read_directory(path: str, password: bytes = b"") -> SiteDirectory:
+    """Read the directory as if it had the file with that `password`, if given. Raises `UsageError`."""
     config = os.path.join(path, CONFIG)
     if not os.path.isfile(config):
         raise UsageError(f"{config}: no such file; give a directory that has one; see: raftctl help deploy")
@@ -59,6 +65,7 @@ def read_directory(path: str) -> SiteDirectory:
     secret_name = "" if secret_name.startswith("../") else secret_name
     found = _read_files(path)
     found.pop(secret_name, None)
+    found.update({PASSWORD_FILE: SiteFile(password)} if password else {})
     for name in found:
         host, _, own = name.removeprefix(_HOSTS).partition("/")
         if name.startswith(_HOSTS) and (host.lower() not in addresses or not own):
@@ -70,10 +77,17 @@ def read_directory(path: str) -> SiteDirectory:
         path,
         hashlib.sha256(ascii(sorted(found.items())).encode()).hexdigest(),
         addresses,
-        {host: files for host, (files, _) in chosen.items()},
-        {host: original for host, (_, original) in chosen.items() if original},
+        {host: files for host, (_, files, _) in chosen.items()},
+        {host: original for host, (_, _, original) in chosen.items() if original},
         secret_name,
         needs_secret=bool(secret_name) and ("secretfile" in keys or not keys.get("insecure")),
+        lacks_password=any(_lacks_password(node, files) for node, files, _ in chosen.values()),
+    )
+
+
+def _lacks_password(node: NodeConfig, files: dict[str, SiteFile]) -> bool:
+    return (
+        bool(node.replication and node.replication.is_builtin) and not {PASSWORD_FILE, AGENT} & files.keys()
     )
 
 
@@ -102,8 +116,10 @@ def _is_ignored(name: str) -> bool:
     return any(fnmatch.fnmatchcase(name, pattern) for pattern in _IGNORED)
 
 
-def _choose_files(top: str, found: dict[str, SiteFile], host: str) -> tuple[dict[str, SiteFile], bytes]:
-    """Return the files of `host` and, if it is a witness, its config.json as the operator wrote it."""
+def _choose_files(
+    top: str, found: dict[str, SiteFile], host: str
+) -> tuple[NodeConfig, dict[str, SiteFile], bytes]:
+    """Return the node and the files of `host` and, for a witness, the operator's config.json."""
     prefix = f"{_HOSTS}{host}/"
     prefix = next((name[: len(prefix)] for name in found if name.lower().startswith(prefix)), prefix)
     own = {name.removeprefix(prefix): file for name, file in found.items() if name.startswith(prefix)}
@@ -111,9 +127,9 @@ def _choose_files(top: str, found: dict[str, SiteFile], host: str) -> tuple[dict
     config = os.path.join(top, prefix if CONFIG in own else "", CONFIG)
     node = load_elsewhere(config, own_address.assume(host)).nodes[0]
     if node.priority:
-        return files, b""
+        return node, files, b""
     needed = {name: files[name] for name in (*own, *_find_named(node, files))}
-    return {**needed, CONFIG: SiteFile(_reduce_config(config, node))}, files[CONFIG].content
+    return node, {**needed, CONFIG: SiteFile(_reduce_config(config, node))}, files[CONFIG].content
 
 
 def _reduce_config(path: str, witness: NodeConfig) -> bytes:

@@ -18,7 +18,7 @@ from raftctl.cli.deploy.comparison import CurrentHost, WantedFiles, WantedSettin
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.host_state import HostProgram
 from raftctl.cli.deploy.messages import CONFIG, HostChange, SiteFile, Stage
-from raftctl.cli.install import added_hazards, apply, old_releases, svcinstall
+from raftctl.cli.install import added_hazards, apply, database_setup, old_releases, svcinstall
 from raftctl.cli.install.systemd_host import BOOTED, SystemdHost, call_systemctl
 from raftctl.cli.install.unit_file import Overrides
 from raftctl.config import installed_unit
@@ -27,13 +27,14 @@ from raftctl.config.loader import load
 from raftctl.config.locate import DEFAULT_CONFIG
 from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.reloading import find_changes
-from raftctl.config.schema import Config
+from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.model import ChangeState
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import StatusReply
 from raftctl.preflight import reload_check, rules
 from raftctl.preflight.rules import DefectKind
 from raftctl.preflight.site import service_search_path
+from raftctl.resources.database import builtin
 from raftctl.storage.datadir import format_level_problem
 from raftctl.util.errors import UsageError, not_none
 from raftctl.util.fs import make_parents
@@ -79,6 +80,7 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         added = comparison.find_added_units(host, settings)
         change = comparison.compare(host, wanted, settings, find_running(added))
         change = change._replace(vip_problem=_find_vip_problem(host.installed, loaded))
+        change = _add_database(change, staged.nodes[0]._replace(path=loaded.path), status)
         if change.applies or change.removes or change.upgrades or not status:
             _check(staged, loaded, settings.edit, change, status)
             _check_program(host.program)
@@ -94,6 +96,20 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         settings.parts,
         settings.has_new_user,
     )
+
+
+def _add_database(change: HostChange, node: NodeConfig, status: StatusReply | None) -> HostChange:
+    """Raises `UsageError` if the database of a built-in agent cannot be prepared or released."""
+    is_running = status is not None and database_setup.is_running_builtin(status) and not change.upgrades
+    if change.releases_database and not is_running and database_setup.has_followed(node):
+        raise UsageError(
+            'removing "replication" needs this release running on every server',
+            hint="deploy once with the key",
+        )
+    if not database_setup.uses_builtin(node):
+        return change
+    plan = builtin.examine(node)
+    return change._replace(database=plan, applies=change.applies or bool(plan.writes))
 
 
 def _read_host(

@@ -25,6 +25,8 @@ from raftctl.config.locate import DEFAULT_CONFIG, DEPLOY_RECORD, SYSTEM_DATA
 from raftctl.config.schema import Config
 from raftctl.observe.report import StatusReply
 from raftctl.observe.restart_recovery import find_sole_host
+from raftctl.postgres.layout import PASSWORD_FILE
+from raftctl.resources.database import builtin
 from raftctl.storage.datadir import read_identity
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.side_files import read_peers
@@ -84,6 +86,14 @@ def read_file(name: str) -> SiteFile | None:
             return SiteFile(file.read(), bool(os.fstat(file.fileno()).st_mode & 0o100))
     except FileNotFoundError:
         return None
+
+
+def read_password() -> bytes:
+    """Return the file with the password for replication. A prepared database may have the only copy."""
+    if file := read_file(PASSWORD_FILE):
+        return file.content
+    password = builtin.read_password()
+    return password and password + b"\n"
 
 
 def entry_of(name: str, file: SiteFile) -> tuple[str, str]:

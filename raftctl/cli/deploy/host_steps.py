@@ -20,19 +20,23 @@ from raftctl.cli.deploy import bootstrap, host_state
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.host_check import SYSTEMD, StagedFiles, find_running
 from raftctl.cli.deploy.host_state import ask_status, entry_of, read_record, write_record
-from raftctl.cli.deploy.messages import CONFIG, CommandMessage, SiteFile, StepKind, read_message
+from raftctl.cli.deploy.messages import CONFIG, CommandMessage, Conclude, SiteFile, StepKind, read_message
 from raftctl.cli.deploy.reverts import HISTORY_LIMIT
-from raftctl.cli.install import dropin_files, pyz, rolling_restart
+from raftctl.cli.install import database_setup, dropin_files, pyz, rolling_restart
 from raftctl.cli.install.systemd_host import remove_file, run_systemctl, write_file
 from raftctl.cli.install.unit_file import Overrides
 from raftctl.cli.waiting import poll
 from raftctl.config import installed_unit
 from raftctl.config.locate import DEFAULT_CONFIG
+from raftctl.failover.database.agent_protocol import Farewell
+from raftctl.failover.database.rules import EMPTY, DatabaseRole
 from raftctl.failover.model import ChangeState
 from raftctl.net.permissions import find_user
 from raftctl.net.protocol import CommandError
+from raftctl.observe.problems import ProblemCode
 from raftctl.observe.report import StatusReply
 from raftctl.observe.restart_recovery import can_take_over, is_serving
+from raftctl.resources.database import builtin
 from raftctl.resources.systemd import dropins
 from raftctl.util.errors import RaftctlError, TimedOut, not_none
 from raftctl.util.fs import make_parents, sync_directory, write_atomic
@@ -72,8 +76,61 @@ def _run(argv: Sequence[str], say: Say, hidden: Collection[str] = ()) -> None:
         raise RaftctlError(last.cause or last.message or f"{argv[-1]} failed")
 
 
-def conclude(expected: Sequence[str], say: Say) -> None:
-    """Print the status. Raises `TimedOut` unless the cluster serves, and has the voters `expected`."""
+def _detach_primary() -> None:
+    status = ask_status()
+    if status and database_setup.choose_farewell(status) is Farewell.KEEP:
+        builtin.release(Farewell.STOP_WAITING)
+
+
+def _choose_first_primary(address: str, say: Say) -> None:
+    """Wait for a primary. If other databases have data too, choose the one that was in use."""
+
+    def needs_choice(status: StatusReply) -> bool:
+        is_heard = all(
+            row.database and row.database.role is not DatabaseRole.DOWN
+            for row in status.members
+            if row.is_server
+        )
+        others = (row.database for row in status.members if row.address != address)
+        has_rival = any(each and each.history != EMPTY for each in others)
+        return (
+            is_heard
+            and has_rival
+            and any(each.code is ProblemCode.NO_FIRST_PRIMARY for each in status.problems)
+        )
+
+    _wait_until(lambda status: needs_choice(status) or any(map(is_serving, status.members)), _SETTLE_S)
+    if _wait_until(needs_choice, 0):
+        _run([*host_state.find_program().argv, "promote", "--yes", address], say)
+
+
+def _show_copies(say: Say) -> None:
+    """Print the progress of each database that is copying its primary, until none is."""
+    shown: dict[str, str] = {}
+    last_s = time.monotonic()
+
+    def is_over(status: StatusReply) -> bool:
+        nonlocal last_s
+        rows = [(row.name, row.database) for row in status.members if row.database]
+        for name, database in rows:
+            if database.activity_ms is not None and not database.error:
+                last_s = time.monotonic()
+                text = database.last_line or ""
+                if text and shown.get(name) != text:
+                    shown[name] = text
+                    say(f"{name}: {database.activity.value}: {text}")
+        is_serving = bool(status.replication and status.replication.serving) and not status.pause
+        is_waiting = is_serving and any(database.unfit for _, database in rows)
+        return not is_waiting or time.monotonic() > last_s + _ELECTION_S
+
+    _wait_until(is_over, _COMMAND_TIMEOUT_S)
+
+
+def conclude(request: Conclude, say: Say) -> None:
+    """Print the status. Raises `TimedOut` unless the cluster serves, and has the expected voters."""
+    expected = request.expected
+    if request.first_primary:
+        _choose_first_primary(request.first_primary, say)
 
     def is_settled(status: StatusReply) -> bool:
         voters = {row.address for row in status.members if row.is_voter and not row.problem}
@@ -84,6 +141,7 @@ def conclude(expected: Sequence[str], say: Say) -> None:
         say("waiting for a leader, and for all hosts to join")
         is_ready = _wait_until(is_settled, _SETTLE_S)
     if expected:
+        _show_copies(say)
         _wait_until(lambda status: not status.problems, _REPORTS_S)
     _run([*host_state.find_program().argv, "status"], say)
     if not is_ready:
@@ -100,6 +158,7 @@ class StepRunner:
         steps: dict[StepKind, Callable[[], None]] = {
             StepKind.SAVE: self._save,
             StepKind.UPGRADE: lambda: self._update(with_files=False),
+            StepKind.DETACH: _detach_primary,
             StepKind.TRY: self._try,
             StepKind.CONFIRM: self._confirm,
             StepKind.MOVE: lambda: self._move(target),

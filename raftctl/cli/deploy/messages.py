@@ -6,6 +6,7 @@ import enum
 import json
 from typing import NamedTuple, Optional, Union
 
+from raftctl.failover.database.agent_protocol import DatabasePlan
 from raftctl.util import codec
 
 CONFIG = "config.json"
@@ -23,6 +24,7 @@ class TakeSurvey(NamedTuple):
 
     address: str
     secret_name: str
+    wants_password: bool = False
 
 
 class HostSurvey(NamedTuple):
@@ -41,6 +43,7 @@ class HostSurvey(NamedTuple):
     base: Optional[str] = None  # the one that a rollback would restore; None if there are no such files
     is_open: bool = False  # that deployment has not finished
     config: bytes = b""
+    password: bytes = b""  # for the replication of a built-in agent
 
 
 class Stage(NamedTuple):
@@ -61,6 +64,8 @@ class HostChange(NamedTuple):
     conflicts: tuple[str, ...] = ()  # those of `writes` whose content on the host is not from a deployment
     drops: tuple[str, ...] = ()  # the active host's units that config.json no longer has
     drops_database: bool = False
+    releases_database: bool = False  # and its agent is built in, so this host's database would change
+    database: Optional[DatabasePlan] = None  # with a built-in agent
     reverts: tuple[str, ...] = ()  # the keys and files in which another operator's change would be undone
     last_operator: str = ""
     vip_problem: str = ""  # why this server could not hold a VIP that is new to it
@@ -78,6 +83,7 @@ class StepKind(enum.Enum):
     """Each value has the words for a dry run, and for the step itself."""
 
     SAVE = "", "saving the previous files"
+    DETACH = "", "releasing the primary from its replicas"
     UPGRADE = "would upgrade raftctl", "upgrading raftctl"
     TRY = "would try the change", "trying the change"
     START = "would start raftctl", "starting raftctl"
@@ -98,9 +104,13 @@ class Perform(NamedTuple):
 
 
 class Conclude(NamedTuple):
-    """Prints the status, once the cluster serves and has the voters `expected`."""
+    """Prints the status, once the cluster serves and has the voters `expected`.
+
+    If the cluster cannot choose its first primary by itself, that is the one at the address `first_primary`.
+    """
 
     expected: tuple[str, ...]
+    first_primary: str = ""
 
 
 class OutputLine(NamedTuple):

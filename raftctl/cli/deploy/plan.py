@@ -26,6 +26,7 @@ Keys = tuple[Secret, ...]
 _WRONG_HOST = 'check the names in "clusterNodes"; to reuse a host, see: raftctl help uninstall'
 _DROPPED_UNIT = "that service would stop; if the last deployment added it, use --rollback"
 _DROPPED_DATABASE = "the database would become read-only; first drain the standbys, whose copies become stale"
+_RELEASED_DATABASE = "only the primary would go on, without a failover"
 
 
 class DeployStep(NamedTuple):
@@ -121,7 +122,8 @@ def find_overwritten(changes: AllChanges) -> Iterator[str]:
         for name in change.drops:
             yield f"{host}: config.json no longer has {name}, so {_DROPPED_UNIT}"
         if change.drops_database:
-            yield f'{host}: config.json no longer has "replication", so {_DROPPED_DATABASE}'
+            effect = _RELEASED_DATABASE if change.releases_database else _DROPPED_DATABASE
+            yield f'{host}: config.json no longer has "replication", so {effect}'
 
 
 def check_vips(changes: AllChanges, servers: Sequence[str]) -> None:
@@ -158,12 +160,16 @@ def plan_deployment(facts: AllFacts, changes: AllChanges, deployment: str) -> li
         and (not changes[host].restarts or ((has_trial or facts[host].is_open) and _is_ours(changes[host])))
     ]
     steps += [DeployStep(StepKind.TRY, tuple(first)), DeployStep(StepKind.START, tuple(stopped))]
-    steps += _update(standbys, facts, changes)
+    steps += [_detach(active, changes), *_update(standbys, facts, changes)]
     if any(changes[host].ran_before for host in standbys):  # the trial has had to wait for their copies
         steps.append(DeployStep(StepKind.CONFIRM, tuple(first)))
     steps += _update([host for host in active if host not in first or changes[host].restarts], facts, changes)
     finishing = [host for host in facts if host in saving or facts[host].is_open or changes[host].removes]
     return [step for step in (*steps, DeployStep(StepKind.FINISH, tuple(finishing))) if step.hosts]
+
+
+def _detach(active: Sequence[str], changes: AllChanges) -> DeployStep:
+    return DeployStep(StepKind.DETACH, tuple(host for host in active if changes[host].releases_database))
 
 
 def _is_ours(change: HostChange) -> bool:
@@ -232,7 +238,11 @@ def plan_rollback(facts: AllFacts, changes: AllChanges) -> list[DeployStep]:
     if any(facts[host].is_paused for host in changes) and (shared or reviving):
         raise RaftctlError("the cluster is paused, so no unit can be released; first run: raftctl resume")
     twins = [host for host in reviving if set(changes[host].ran_before) == shared]
-    steps = [DeployStep(StepKind.START, tuple(stopped)), *_update(standbys, facts, changes)]
+    steps = [
+        DeployStep(StepKind.START, tuple(stopped)),
+        _detach(active, changes),
+        *_update(standbys, facts, changes),
+    ]
     if twins:
         steps.append(DeployStep(StepKind.REVIVE, tuple(twins)))
         steps.append(DeployStep(StepKind.MOVE, tuple(active), moves=True, target=twins[0]))

@@ -12,6 +12,7 @@ from typing import Annotated, NamedTuple, Optional
 from raftctl.cluster.hello import POSITION
 from raftctl.cluster.peers.transport import Transport
 from raftctl.cluster.records import decode_record, encode_record
+from raftctl.failover.database.findings import FindingKind, summarize
 from raftctl.failover.database.rules import DatabaseReport, UnfitReason
 from raftctl.raft.messages import Instance, sanitize_text
 from raftctl.util.instants import LONG_AGO, Instant
@@ -54,6 +55,10 @@ def _clean(report: DatabaseReport) -> DatabaseReport:
         progress=clean(report.progress),
         error=clean(report.error),
         saved=tuple(map(clean, report.saved[-_COPY_LIMIT:])),
+        findings=tuple(
+            summarize(each.kind, each.names, has_more=each.has_more)
+            for each in report.findings[: len(FindingKind)]
+        ),
     )
 
 

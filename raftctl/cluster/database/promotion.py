@@ -29,6 +29,7 @@ from raftctl.cluster.database.sampling import PrimarySampler
 from raftctl.cluster.peers.reach import Reach
 from raftctl.cluster.peers.transport import Transport
 from raftctl.cluster.store.requests import NodeResponse
+from raftctl.failover.database.findings import find_loss
 from raftctl.failover.database.rules import (
     DatabaseRole,
     DataPosition,
@@ -223,11 +224,12 @@ class Promotions:
         )
 
     def catch_up(
-        self, now: Instant, wait: CatchUp | None, to: Instance | None
+        self, now: Instant, wait: CatchUp | None, to: Instance | None, *, is_optional: bool
     ) -> CatchUp | Instance | Refusal:
         """Begin or continue a switchover's `wait` for `to`, or for the best voter if that is None.
 
-        Return the wait while it lasts, and then the successor or why there is none.
+        Return the wait while it lasts, and then the successor or why there is none. A switchover that
+        `is_optional` is refused if it would lose anything, or would wait for the successor's replay.
         """
         is_stranded = self.fitness.context.is_stranded
         if wait is None:
@@ -236,14 +238,20 @@ class Promotions:
         own = self.fitness.report
         if wait.target is None and own.poll >= wait.poll and own.position.role is DatabaseRole.PRIMARY:
             wait = wait._replace(target=own.position)
+        if is_optional and wait.target and (refusal := self.loss_refusal):
+            return refusal
         best = to or self._core.best_successor(now) or ""
-        if self._has_reached(best, wait.target):
+        # Until the deadline, the successor should also have replayed it, or the outage would include that.
+        if self._has_reached(best, wait.target, is_prompt=is_optional or not now.reached(wait.until)):
             return best
         if not now.reached(wait.until):
             self._urgent_until = now.plus(2 * _POLL_NS) if wait.target else self._urgent_until
             return wait
         for other in () if to else other_servers(self._core, self._own):
-            if self._has_reached(other, wait.target) and self._core.why_no_transfer(now, other) is None:
+            if (
+                self._has_reached(other, wait.target, is_prompt=is_optional)
+                and self._core.why_no_transfer(now, other) is None
+            ):
                 return other
         if is_stranded:
             return best
@@ -251,12 +259,21 @@ class Promotions:
             return refuse_unfit(self._core.name(self._own), UnfitReason.DOWN)
         return Refusal(RefusalReason.DATABASE_BEHIND, self._core.name(best), limit=CATCH_UP_NS)
 
-    def _has_reached(self, instance: Instance, target: DataPosition | None) -> bool:
+    def _has_reached(
+        self, instance: Instance, target: DataPosition | None, *, is_prompt: bool = False
+    ) -> bool:
         frame = self.exchange.heard.get(instance)
         if target is None or frame is None or frame.answers != self.exchange.question:
             return False
         position = frame.report.position
-        return position.history == target.history and position.offset >= target.offset
+        has_received = position.history == target.history and position.offset >= target.offset
+        return has_received and not (is_prompt and frame.report.is_replaying)
+
+    @property
+    def loss_refusal(self) -> Refusal | None:
+        """What a switchover would lose that no replica can have, and that the site has not accepted."""
+        loss = find_loss(self.fitness.report.findings) if self.is_serving else None
+        return loss and Refusal(RefusalReason.DATABASE_LOSS, loss.hint, loss.describe())
 
     def explain(self, to: Instance | None) -> Refusal | None:
         """Return why the database of `to`, or else of some other server, keeps it from taking over."""

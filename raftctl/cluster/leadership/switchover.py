@@ -46,17 +46,18 @@ class _TransferBody(NamedTuple):
     to: Instance
     by: str
     drains: bool
+    is_optional: bool = False
 
 
-def encode_transfer(to: Instance, by: str, *, drains: bool = False) -> bytes:
-    """Return the body of a TRANSFER request: the successor ("" for any), the operator, whether to drain."""
-    return encode_record(_TransferBody(to, by, drains))
+def encode_transfer(to: Instance, by: str, *, drains: bool = False, is_optional: bool = True) -> bytes:
+    """Return the body of a TRANSFER request to `to`, or "" for any. `is_optional` is as in `_Queued`."""
+    return encode_record(_TransferBody(to, by, drains, is_optional))
 
 
-def _decode_transfer(body: bytes) -> tuple[Instance | None, Cause]:
-    to, by, drains = decode_record(_TransferBody, body)
+def _decode_transfer(body: bytes) -> tuple[Instance | None, Cause, bool]:
+    to, by, drains, is_optional = decode_record(_TransferBody, body)
     reason = Reason.DRAINED if drains else Reason.TRANSFER
-    return to or None, Cause(reason, sanitize_text(by) or _TRANSFER.subject)
+    return to or None, Cause(reason, sanitize_text(by) or _TRANSFER.subject), is_optional
 
 
 class _Queued(NamedTuple):
@@ -67,6 +68,7 @@ class _Queued(NamedTuple):
     may_wait: bool = False  # whether to wait for `to` to become ready
     until: Instant | None = None  # the deadline of that wait, once it has started
     catch_up: CatchUp | None = None  # the wait for its database
+    is_optional: bool = False  # nothing forces the resources to move, so a database must lose nothing
 
 
 class _Current(NamedTuple):
@@ -101,9 +103,18 @@ class Switchovers(NodeRequestHandler):
             self.request(request.token, self._own, _RERUN)
             return
         if request.kind == RequestKind.TRANSFER:
-            to, cause = _decode_transfer(request.body)
+            to, cause, is_optional = _decode_transfer(request.body)
             if to != self._own:
-                self._queue.append(_Queued(request.token, to, _BY_OPERATOR, cause, may_wait=to is not None))
+                self._queue.append(
+                    _Queued(
+                        request.token,
+                        to,
+                        _BY_OPERATOR,
+                        cause,
+                        may_wait=to is not None,
+                        is_optional=is_optional,
+                    )
+                )
                 return
         # TAKEN_OVER, or a transfer to the current leader, which succeeds so that the command is idempotent.
         self._watchers.append(request.token)
@@ -123,7 +134,8 @@ class Switchovers(NodeRequestHandler):
         `token` is 0 if no client is waiting. `why` goes to the log and the hooks. `cause` is what all hosts
         show for the leader change; None keeps the cause of the previous change.
         """
-        self._queue.append(_Queued(token, to, why, cause))
+        is_optional = bool(token) or (cause is not None and cause.reason is Reason.PREEMPTED)
+        self._queue.append(_Queued(token, to, why, cause, is_optional=is_optional))
 
     @property
     def is_busy(self) -> bool:
@@ -165,8 +177,11 @@ class Switchovers(NodeRequestHandler):
             refusal = self._check(now, core, queued.to, record, pause)
             until = queued.until or now.plus(self._wait_ns)
             to = queued.to
+            # An operator's transfer is judged by a fresh poll instead.
+            if queued.is_optional and (to == self._own or not queued.token):
+                refusal = refusal or promotions.loss_refusal
             if refusal is None and to != self._own and promotions.is_serving:
-                result = promotions.catch_up(now, queued.catch_up, to)
+                result = promotions.catch_up(now, queued.catch_up, to, is_optional=queued.is_optional)
                 if isinstance(result, CatchUp):
                     self._waiting.append(queued._replace(catch_up=result, may_wait=False, until=result.until))
                     continue

@@ -8,6 +8,9 @@ from typing import Annotated, NamedTuple
 from raftctl.failover.database import rules
 from raftctl.failover.database.rules import DatabaseRole, DataPosition, PrimaryRecord
 
+# The last line of a `save` that has found no write which the primary lacks.
+NOTHING_SAVED = "none"
+
 
 class LocalData(NamedTuple):
     """What a host knows about its database's data. It is a file, and the defaults make the host save."""
@@ -25,6 +28,8 @@ class LocalData(NamedTuple):
     is_copying: bool = False
     """`save` or `follow` has begun and not succeeded, which can leave the database stopped."""
     copies: tuple[str, ...] = ()
+    needless_for: str = ""
+    """The promotion that has every write, so that `save` made no copy. Any other needs a new `save`."""
 
     def after_emergency(self) -> LocalData:
         return LocalData(self.follows, is_diverged=True, was_emergency_primary=True, copies=self.copies)
@@ -50,7 +55,7 @@ def choose_step(
         return FollowStep.NOTHING  # an operator may have stopped the database, and `follow` would start it
     may_discard = (
         position.history == rules.EMPTY
-        or data.saved_for == primary.promotion
+        or primary.promotion in (data.saved_for, data.needless_for)
         or (is_down and bool(data.saved_for))
         or (position.is_known and position == data.saved_at)
     )
@@ -65,10 +70,19 @@ def choose_step(
     return FollowStep.REPLACE if may_discard else FollowStep.FOLLOW
 
 
+def finish_step(data: LocalData, promotion: str) -> LocalData:
+    """Return the data after a successful `follow` for `promotion`."""
+    return data._replace(
+        follows=promotion, is_diverged=False, saved_for="", needless_for="", is_copying=False
+    )
+
+
 def prepare_step(data: LocalData, step: FollowStep, promotion: str) -> LocalData:
     """Return what must be on disk before the verb of `step` runs for `promotion`."""
     if step is FollowStep.SAVE:
         return data._replace(is_diverged=True, is_copying=True)
+    if step is FollowStep.REPLACE and data.needless_for == promotion:
+        return data._replace(is_copying=True)  # it counts as diverged until `follow` has succeeded
     if step is FollowStep.REPLACE:
         return data._replace(follows="", is_diverged=False, saved_for=promotion, is_copying=True)
     return data._replace(follows=promotion, saved_for="", is_copying=True)

@@ -23,6 +23,8 @@ import enum
 import re
 from typing import Annotated, NamedTuple
 
+from raftctl.failover.database.findings import DatabaseFinding
+
 # In place of a history: the database has data but has forgotten its position, or it has no data.
 UNKNOWN = "unknown"
 EMPTY = "empty"
@@ -97,6 +99,14 @@ class DatabaseActivity(enum.Enum):
     FOLLOWING = "following"
 
 
+class AgentKind(enum.Enum):
+    """The values appear in JSON output."""
+
+    OTHER = ""
+    BUILTIN = "built-in"
+    CUSTOM = "custom"  # a script with the name of a built-in agent
+
+
 class Verb(enum.Enum):
     POSITION = "position"
     PROMOTE = "promote"
@@ -149,6 +159,10 @@ class DatabaseReport(NamedTuple):
     """Why the last verb failed, until it succeeds; see `VerbError`."""
     saved: tuple[str, ...] = ()
     """The paths of the saved copies that still exist."""
+    agent: AgentKind = AgentKind.OTHER
+    is_replaying: bool = False
+    """A promotion would first have to apply much of what this replica has received."""
+    findings: tuple[DatabaseFinding, ...] = ()
 
 
 class ReplicationView(NamedTuple):

@@ -19,7 +19,14 @@ from typing import NamedTuple, Union
 
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.database import rules
-from raftctl.failover.database.following import FollowStep, LocalData, choose_step, prepare_step
+from raftctl.failover.database.following import (
+    NOTHING_SAVED,
+    FollowStep,
+    LocalData,
+    choose_step,
+    finish_step,
+    prepare_step,
+)
 from raftctl.failover.database.rules import (
     DatabaseActivity,
     DatabaseReport,
@@ -177,6 +184,11 @@ class VerbScheduler:
         )
 
     @property
+    def poll(self) -> int:
+        """`ReplicationView.poll` when the running verb began."""
+        return self._poll_number
+
+    @property
     def is_busy(self) -> bool:
         """True while an exit would cut short a write, or any verb but a poll."""
         return bool(self._writing or (self.running and self.running.verb is not Verb.POSITION))
@@ -240,7 +252,9 @@ class VerbScheduler:
             return
         self._promotion = self._view.primary.promotion
         self._is_journaled = self._has_failed = False
-        self.data = self.data._replace(follows=self._promotion, saved_for="", is_copying=False)
+        self.data = self.data._replace(
+            follows=self._promotion, saved_for="", needless_for="", is_copying=False
+        )
 
     def proceed(self) -> None:
         """The journal has the process group of `promote`."""
@@ -300,12 +314,14 @@ class VerbScheduler:
         if failure:
             self._failures += 1
             self._retry_at_ns = now.ns + backoff_ns(self._failures)
+        elif run.verb is Verb.SAVE and line == NOTHING_SAVED:
+            self.data = data._replace(needless_for=run.promotion)
         elif run.verb is Verb.SAVE:
             copies = tuple(dict.fromkeys((*data.copies, line)))[-_COPY_LIMIT:]
             saved_at = self._report.position
             self.data = LocalData(saved_for=run.promotion, saved_at=saved_at, is_copying=True, copies=copies)
         else:
-            self.data = data._replace(follows=run.promotion, saved_for="", is_copying=False)
+            self.data = finish_step(data, run.promotion)
             self._followed = _Attachment(run.promotion, run.source, self.pid)
             self._failures = 0
             self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
 import os
 import time
 from typing import Callable
 
-from raftctl.config.schema import NodeConfig
-from raftctl.failover.database.following import LocalData
-from raftctl.failover.database.rules import DatabaseActivity, DatabaseReport, ReplicationView, Verb
+from raftctl.config.schema import NodeConfig, Replication
+from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall
+from raftctl.failover.database.following import NOTHING_SAVED, LocalData
+from raftctl.failover.database.rules import AgentKind, DatabaseActivity, DatabaseReport, ReplicationView, Verb
 from raftctl.failover.database.scheduler import (
     POLL_NS,
     POSITION_TIMEOUT_NS,
@@ -20,8 +23,11 @@ from raftctl.failover.database.scheduler import (
 )
 from raftctl.failover.model import DATABASE, AgentMode, Call, Exited, Now, Script, Spawned
 from raftctl.failover.notify.events import Facts, HookInput
+from raftctl.postgres import layout
 from raftctl.resources.context import NodeContext
+from raftctl.resources.database import builtin
 from raftctl.resources.database.local_data import DatabaseFile
+from raftctl.resources.database.resident import ResidentAgent, ResidentCall
 from raftctl.resources.driver import Driver, Post
 from raftctl.resources.environment import hook_environment, hook_input
 from raftctl.resources.lease import LeaseWatch
@@ -46,12 +52,20 @@ def prepare_verb(
     environment = {
         **hook_environment(os.environ, document),
         "RAFTCTL_PROMOTION": run.promotion,
+        "RAFTCTL_SOURCE": run.source and parse(run.source).host,
         "RAFTCTL_DISCARD": "1" if run.may_discard else "",
         "RAFTCTL_PLANNED": "1" if run.is_planned else "",
     }
     arguments = [run.verb.value, parse(run.source).host] if run.verb is Verb.FOLLOW else [run.verb.value]
-    script = Script((*agent.argv, *arguments), _TIMEOUTS_NS.get(run.verb, agent.timeout_ns))
+    command = builtin.command() if builtin.is_builtin(node, agent) else agent.argv
+    script = Script((*command, *arguments), _TIMEOUTS_NS.get(run.verb, agent.timeout_ns))
     return script, environment, document
+
+
+def _classify(replication: Replication | None) -> AgentKind:
+    if replication is None or os.path.basename(replication.agent.argv[0]) != layout.AGENT:
+        return AgentKind.OTHER
+    return AgentKind.BUILTIN if replication.is_builtin else AgentKind.CUSTOM
 
 
 class DatabaseDriver(Driver):
@@ -85,6 +99,9 @@ class DatabaseDriver(Driver):
         self._timer = self._poll_timer = self._tick_timer = Timer()
         self._is_searching = self._is_closed = False
         self._poll_failure = ""
+        self._agents: list[ResidentAgent] = []  # all but the last have been killed, and have not exited
+        self._answer = AgentAnswer(0)
+        self._numbers = itertools.count(1)
 
     def watch(self, *, is_copy: bool) -> None:
         """Begin to poll, if there is an agent. With `is_copy`, the file may describe other data."""
@@ -137,6 +154,9 @@ class DatabaseDriver(Driver):
         self._runner.reap()
         for process in self._processes[:]:
             process.reap()
+        for agent in self._agents[:]:
+            if agent.reap():
+                self._agents.remove(agent)
 
     def close(self) -> None:
         self._is_closed = True
@@ -146,6 +166,8 @@ class DatabaseDriver(Driver):
         self._runner.close()
         for process in self._processes:
             process.abandon()
+        for agent in self._agents:
+            agent.close()
 
     def _now(self) -> Now:
         return Now(self._loop.now(), self._lease.left_ns, time.time())
@@ -153,7 +175,13 @@ class DatabaseDriver(Driver):
     def _report(self) -> DatabaseReport | None:
         report = self.scheduler.report
         progress = "" if report.activity is DatabaseActivity.NONE else self._runner.line
-        return report._replace(progress=progress) if self.scheduler.data else None
+        report = report._replace(
+            progress=progress,
+            agent=_classify(self._context.config.replication),
+            is_replaying=self._answer.is_replaying,
+            findings=self._answer.findings,
+        )
+        return report if self.scheduler.data else None
 
     def _apply(self, change: Callable[[], None]) -> None:
         change()
@@ -195,11 +223,27 @@ class DatabaseDriver(Driver):
         is_controlled = self.scheduler.phase is not DatabasePhase.STANDBY
         agent = not_none(self._call).resource.start if is_controlled else not_none(config.replication).agent
         script, environment, document = prepare_verb(config, not_none(agent), self._lease.facts, run)
+        make: Callable[..., HookProcess] = HookRunner.process_type
+        if run.verb not in (Verb.SAVE, Verb.FOLLOW) and builtin.is_builtin(config, not_none(agent)):
+            number = next(self._numbers)
+            site = builtin.describe_site(config)
+            call = AgentCall(number, run.verb.value, run.promotion, run.is_planned, self.scheduler.poll, site)
+            make = functools.partial(ResidentCall, self._find_agent, call, self._answered)
         if run.verb is Verb.POSITION:
-            self._start_poll(script, environment, document)
+            self._start_poll(make, script, environment, document)
             return
         on_spawn = self._spawned if run.verb is Verb.PROMOTE else None
-        self._runner.start(run.verb.value, script, environment, document, self._explain(run), on_spawn)
+        self._runner.start(run.verb.value, script, environment, document, self._explain(run), on_spawn, make)
+
+    def _find_agent(self) -> ResidentAgent:
+        if not (self._agents and self._agents[-1].is_usable):
+            self._agents.append(
+                ResidentAgent(self._loop, functools.partial(self._context.log.info, "[Agent] %s"))
+            )
+        return self._agents[-1]
+
+    def _answered(self, answer: AgentAnswer) -> None:
+        self._answer = answer
 
     def _explain(self, run: VerbRun) -> str:
         position = self.scheduler.report.position
@@ -221,7 +265,8 @@ class DatabaseDriver(Driver):
     def _verb_ended(self, outcome: Outcome) -> None:
         group = self._group
         self._group = None
-        if outcome.succeeded and not_none(self.scheduler.running).verb is Verb.SAVE:
+        is_save = not_none(self.scheduler.running).verb is Verb.SAVE
+        if outcome.succeeded and is_save and outcome.line != NOTHING_SAVED:
             self._context.log.warning("the database's data is saved in %s", outcome.line)
         self._end(outcome)
         if group:
@@ -238,7 +283,13 @@ class DatabaseDriver(Driver):
 
     # --- polls, which are logged only when they begin to fail
 
-    def _start_poll(self, script: Script, environment: dict[str, str], document: HookInput) -> None:
+    def _start_poll(
+        self,
+        make: Callable[..., HookProcess],
+        script: Script,
+        environment: dict[str, str],
+        document: HookInput,
+    ) -> None:
         def spawned(group: Group) -> None:
             self._context.groups.register(Verb.POSITION.value, group.number)
             process.proceed()
@@ -253,7 +304,7 @@ class DatabaseDriver(Driver):
         timed_out = Outcome(False, f"timed out after {render_duration(script.timeout_ns)}")
         self._poll_timer = self._loop.after(script.timeout_ns, lambda: self._poll_ended(timed_out))
         if len(self._processes) < _STUCK_LIMIT:
-            process = self._poll = HookRunner.process_type(self._loop, lambda line: None, ended)
+            process = self._poll = make(self._loop, lambda line: None, ended)
             self._processes.append(process)
             process.start(script.argv, environment, document, None, spawned)
 

@@ -29,6 +29,7 @@ LAYERS = (
     "raft",
     "kv",
     "failover",
+    "postgres",
     "config",
     "cluster",
     "storage",

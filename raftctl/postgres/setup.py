@@ -1,0 +1,290 @@
+"""Prepares a host's PostgreSQL for replication, and reverses that. Runs as root, in a process of its own.
+
+`examine` changes nothing. `prepare` writes `SITE` last and `release` removes it last, so either can be
+repeated after an interruption. Whatever postgres can replace is opened only `as_postgres`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import string
+
+from raftctl.failover.database.agent_protocol import AgentSite, DatabasePlan, Farewell
+from raftctl.postgres import checks, layout, primary, programs
+from raftctl.postgres.data_directory import AUTO_CONF, remove
+from raftctl.postgres.layout import START_SCRIPT, read_bytes, read_text
+from raftctl.postgres.programs import UNIT_TIMEOUT_S, as_postgres
+from raftctl.postgres.server import PgServer
+from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.fs import make_parents, write_atomic
+
+_RULE = "host replication,postgres raftctl {} scram-sha-256  # raftctl replication\n"
+_OWN_RULE = re.compile(r"(?m)^.*# raftctl replication\n")
+_OPTION = f"-p {START_SCRIPT}"
+_LISTEN_EVERYWHERE = "listen_addresses = '*'\n"
+# What the server was before it was prepared, unless it was writable.
+_ORIGIN = "raftctl.origin"
+_STANDBY = "standby"
+_STALE = "stale"
+# A site's own choices are kept. `start.sh` enforces the first two.
+_SETTINGS = """select format(E'%s = %L\\n', name, value) from pg_settings join (values
+    ('wal_log_hints', 'on'), ('hot_standby', 'on'), ('listen_addresses', '*'), ('wal_keep_size', '1GB'),
+    ('wal_retrieve_retry_interval', '1s'), ('wal_sender_timeout', '10s'), ('wal_receiver_timeout', '10s')
+    ) wanted (name, value) using (name) where value = 'on' or name not in (select lower(name)
+        from pg_file_settings where sourcefile not like '%/conf.d/raftctl.conf') order by name"""
+_DROP_IN = string.Template(
+    """\
+[Unit]
+# At a shutdown, raftctl must be able to hand over the last writes.
+Before=$service.service
+StartLimitIntervalSec=0
+[Service]
+ExecCondition=/bin/sh -c 'umask 077; flock $lock setpriv --reuid postgres \\
+    --regid postgres --init-groups $script before-start $data'
+# A stop during the start skips ExecStop=, and SIGTERM would make the server wait for its clients.
+KillSignal=SIGINT
+Restart=on-failure
+RestartSec=1
+# Debian's unit ignores how the server has ended.
+RestartForceExitStatus=1 SIGKILL SIGABRT SIGBUS SIGSEGV
+# This is how pg_ctlcluster reports that the server has already stopped.
+SuccessExitStatus=2
+"""
+)
+
+
+def _write(path: str, text: str, mode: int = 0o644) -> None:
+    if read_text(path) != text:
+        make_parents(path)
+        write_atomic(path, os.fsencode(text), mode)
+
+
+def _systemctl(*arguments: str) -> None:
+    programs.run("systemctl", *arguments)
+
+
+def update_start_script() -> None:
+    """Install this release's `start.sh`. A rollback needs the recipe's steps, which had the same path."""
+    present = read_bytes(START_SCRIPT)
+    if present and not layout.is_own_start_script(present):
+        write_atomic(layout.RECIPE_STEPS, present, 0o755)
+    _write(START_SCRIPT, programs.read_script("start.sh"), 0o755)
+
+
+def _read_wanted_password(path: str) -> str:
+    return read_text(path).removeprefix("\ufeff").partition("\n")[0].removesuffix("\r")
+
+
+class HostSetup:
+    """Raises `RaftctlError` or `OSError`."""
+
+    def __init__(self, site: AgentSite) -> None:
+        self._site = site
+        self._prepared = layout.read_site()
+        label = self._prepared.label if self._prepared else site.cluster
+        if site.cluster not in ("", label):
+            raise UsageError(
+                f'"cluster" is {site.cluster}, but this host replicates {label}',
+                hint="for a new major version, see: raftctl help streaming",
+            )
+        self._cluster = checks.find_cluster(label)
+        self._server = PgServer(self._cluster)
+        self._origin = f"{self._cluster.data}/{_ORIGIN}"
+        self._own_conf = f"{self._cluster.conf}/conf.d/raftctl.conf"
+        self._control_file = f"{self._cluster.conf}/pg_ctl.conf"
+        self._is_stale = os.path.exists(self._cluster.stale_drop_in)
+        with as_postgres():
+            self._hba = checks.find_hba_file(self._cluster)
+
+    def examine(self) -> DatabasePlan:
+        """Return what `prepare` would do. Raises `UsageError` if it must not."""
+        cluster = self._cluster
+        files = self._plan_files()
+        plan = DatabasePlan(f"PostgreSQL {cluster.label}", cluster.unit, is_prepared=bool(self._prepared))
+        with as_postgres():
+            if cluster != self._prepared:
+                checks.check_layout(cluster)
+            if not (self._prepared or self._is_stale):
+                checks.check_server(self._server, self._site)
+                state = self._server.read_state()
+                size = self._server.query(
+                    "select sum(pg_database_size(oid)) from pg_database", UNIT_TIMEOUT_S
+                )
+                plan = plan._replace(
+                    size=0 if self._server.is_empty(state) else int(size[0][0]),
+                    is_writable=state.is_primary or self._was_writable(),
+                )
+            writes = [path for path, (text, _) in files.items() if read_text(path) != text]
+        writes += [path for path, text in self._plan_root_files().items() if read_text(path) != text]
+        rule = "".join(_OWN_RULE.findall(files[self._hba][0])).split()
+        shared = {"major version": cluster.version, "port": cluster.port, '"network"': "".join(rule[3:4])}
+        return plan._replace(writes=tuple(writes), shared=shared)
+
+    def _plan_files(self) -> dict[str, tuple[str, int]]:
+        """Return the path of each file of postgres that replication needs → its text and mode."""
+        password = _read_wanted_password(self._site.password_file)
+        with as_postgres():
+            password = password or primary.read_password(self._cluster)
+            rules = read_text(self._hba)
+            options = read_text(self._control_file)
+        if len(password) < 12:
+            raise UsageError(
+                f"{self._site.password_file} needs a password of at least 12 characters",
+                hint="put the same one there on each server, or let raftctl deploy create it",
+            )
+        rule = _RULE.format(self._site.network or "samenet")
+        if not _OWN_RULE.search(rules) or (self._site.network and rule not in rules):
+            rules = rule + _OWN_RULE.sub("", rules)
+        if _OPTION not in options:
+            options = re.sub(r"(?m)^(pg_ctl_options *= *'[^']*)'", rf"\1 {_OPTION}'", options)
+        if _OPTION not in options:
+            raise UsageError(f"{self._control_file} lacks the line: pg_ctl_options = ''")
+        return {
+            self._cluster.passfile: (primary.render_passfile(password), 0o600),
+            self._hba: (rules, 0o640),
+            self._control_file: (options, 0o644),
+        }
+
+    def _plan_root_files(self) -> dict[str, str]:
+        cluster = self._cluster
+        names = {
+            "service": self._site.service,
+            "lock": layout.LOCK,
+            "script": START_SCRIPT,
+            "data": cluster.data,
+        }
+        drop_in = read_text(cluster.drop_in)  # the site may have added to it
+        if f" {cluster.data}'" not in drop_in:
+            drop_in = _DROP_IN.substitute(names)
+        return {cluster.drop_in: drop_in, layout.SITE: cluster.site_line}
+
+    def _was_writable(self) -> bool:
+        """Return True if the server is read-only only because `prepare` has made it so."""
+        has_source = re.search(
+            r"(?m)^primary_conninfo = '[^']", read_text(f"{self._cluster.data}/{AUTO_CONF}")
+        )
+        return _OPTION in read_text(self._control_file) and not (has_source or read_text(self._origin))
+
+    def prepare(self) -> None:
+        """Update the files. The first time, also restart the server; after a failure, it is as before."""
+        plan = self.examine()
+        if os.path.exists(self._site.password_file):
+            os.chmod(self._site.password_file, 0o600)
+        if plan.is_prepared:
+            self._install()
+            _systemctl("try-reload-or-restart", plan.unit)
+        else:
+            with as_postgres():
+                _write(self._origin, "" if plan.is_writable else _STALE if self._is_stale else _STANDBY)
+            try:
+                self._install()
+                self._restart(is_in_use=plan.is_writable and plan.size > 0)
+            except BaseException:
+                self.release(Farewell.AS_BEFORE)
+                raise
+        _write(layout.SITE, self._cluster.site_line)
+        with as_postgres():
+            state = self._server.await_state(0)
+            if state and state.is_primary:
+                primary.update_role(self._server)
+
+    def _install(self) -> None:
+        files = self._plan_files()
+        update_start_script()
+        _write(self._cluster.drop_in, self._plan_root_files()[self._cluster.drop_in])
+        with as_postgres():
+            for path, (text, mode) in files.items():
+                _write(path, text, mode)
+        remove(self._cluster.stale_drop_in)
+        _systemctl("daemon-reload")
+        _systemctl("enable", "--quiet", "postgresql")
+        programs.run("sync", "--file-system", "/etc")
+
+    def _restart(self, *, is_in_use: bool) -> None:
+        """Apply the settings. A primary must also leave the first timeline, which only a promotion does."""
+        server = self._server
+        if self._is_stale:
+            _systemctl("start", self._cluster.unit)
+        with as_postgres():
+            self._require_state()
+            _write(self._own_conf, "".join(line for (line,) in server.query(_SETTINGS)))
+            server.query("checkpoint", UNIT_TIMEOUT_S)  # which shortens the stop
+        self._stop()
+        _systemctl("restart", self._cluster.unit)
+        with as_postgres():
+            self._require_state()
+            if is_in_use:  # it keeps serving until raftctl takes it over
+                server.promote(os.urandom(16).hex())
+
+    def _require_state(self) -> None:
+        if not self._server.await_state(UNIT_TIMEOUT_S):
+            raise RaftctlError(f"{self._cluster.unit} has not started; see its log in /var/log/postgresql")
+
+    def _stop(self) -> None:
+        with as_postgres():
+            self._server.end_writes(lambda: None, is_planned=True)
+            self._server.stop()
+
+    # --- without replication
+
+    def release(self, farewell: Farewell) -> None:
+        cluster = self._cluster
+        if farewell is Farewell.STOP_WAITING:
+            return self._stop_waiting()
+        with as_postgres():
+            origin = read_text(self._origin)
+            is_writable = farewell is Farewell.KEEP or (
+                farewell is Farewell.AS_BEFORE and self._was_writable()
+            )
+        if farewell is Farewell.STOP or (origin == _STALE and farewell is Farewell.AS_BEFORE):
+            # An edit of start.conf would make the servers differ for "same".
+            note = "# This copy is stale; see: raftctl help streaming"
+            _write(cluster.stale_drop_in, f"{note}\n[Unit]\nConditionPathExists=!{cluster.stale_drop_in}\n")
+            _systemctl("daemon-reload")
+            _systemctl("stop", cluster.unit)
+            self._stop()
+        self._uninstall(keeps_listening=farewell is Farewell.KEEP)
+        if is_writable:
+            self._make_writable()
+        if farewell is Farewell.KEEP:
+            self._stop_waiting()
+        for path in layout.RECIPE_AGENT, layout.RECIPE_STEPS, START_SCRIPT, layout.SITE:
+            remove(path)
+        programs.run("sync", "--file-system", "/etc")
+        return _systemctl("try-reload-or-restart", cluster.unit)
+
+    def _uninstall(self, *, keeps_listening: bool) -> None:
+        with as_postgres():
+            _write(self._control_file, re.sub(f" *{_OPTION}", "", read_text(self._control_file)))
+            _write(self._hba, _OWN_RULE.sub("", read_text(self._hba)), 0o640)
+            if keeps_listening and _LISTEN_EVERYWHERE in read_text(self._own_conf):
+                _write(self._own_conf, _LISTEN_EVERYWHERE)
+            else:
+                remove(self._own_conf)
+            remove(self._cluster.passfile)
+            remove(self._origin)
+        remove(self._cluster.drop_in)
+        _systemctl("daemon-reload")
+
+    def _make_writable(self) -> None:
+        """Unlike a promotion, a plain start keeps the timeline, and so an empty database stays empty."""
+        with as_postgres():
+            state = self._server.await_state(0)
+        if not (state and state.is_primary):
+            self._stop()
+            with as_postgres():
+                remove(f"{self._cluster.data}/standby.signal")
+            _systemctl("restart", self._cluster.unit)
+        with as_postgres():
+            self._require_state()
+            self._server.query("alter system reset primary_conninfo")
+            self._server.query(primary.DROP_ROLE)
+
+    def _stop_waiting(self) -> None:
+        with as_postgres():
+            if self._server.query(
+                r"select where current_setting('synchronous_standby_names') ~ '\*|raftctl'"
+            ):
+                self._server.query("alter system set synchronous_standby_names = ''")
+                self._server.query("select pg_reload_conf()")

@@ -1,0 +1,41 @@
+#!/bin/sh
+# Written by raftctl. Starts PostgreSQL read-only; see: raftctl help streaming
+# pg_ctl runs this in place of the server (see pg_ctl.conf). The unit runs it first too, in case that file has
+# been replaced.
+set -eu
+umask 077
+case $1 in
+-D | before-start) ;;
+*) exec "$0.2.0.0" "$@" ;;  # the steps of that release's agent, after a rollback
+esac
+data=$2
+
+# A start without data asks for a copy. Until then, an operator may be restoring a backup.
+[ "$(ls -A "$data")" ] || mkdir -p "$data.new"
+[ -e "$data/PG_VERSION" ]
+: > "$data/standby.signal"
+[ "$1" = -D ] || exit 0
+bin=/usr/lib/postgresql/$(cat "$data/PG_VERSION")/bin
+control=$(LC_ALL=C "$bin/pg_controldata" "$data")
+
+# A standby cannot run with less of these than its primary.
+for limit in $(echo "$control" | sed -n 's/xact/transaction/; s/^\(max_[a-z_]*\) setting: */\1=/p'); do
+    [ "$("$bin/postgres" -C "${limit%=*}" "$@")" -ge "${limit#*=}" ] || set -- "$@" -c "$limit"
+done
+
+# A restore keeps its settings until it has ended. The signal's content marks one that has begun.
+signal=$data/recovery.signal
+# shellcheck disable=SC3013  # dash has -nt
+if [ -e "$signal" ] && { [ -e "$data/backup_label" ] || [ "$signal" -nt "$data/global/pg_control" ]; }; then
+    echo begun > "$signal"
+    sync "$signal"
+elif ! { [ -s "$signal" ] && echo "$control" | grep -q '^Database cluster state:.* recovery$'; }; then
+    # Otherwise only the agent chooses where WAL comes from, and when replay ends.
+    rm -f "$signal"
+    for name in restore_command recovery_target recovery_target_lsn recovery_target_name \
+        recovery_target_time recovery_target_xid; do
+        set -- "$@" -c "$name="
+    done
+    set -- "$@" -c recovery_target_timeline=latest
+fi
+exec "$bin/postgres" "$@" -c hot_standby=on -c wal_log_hints=on
