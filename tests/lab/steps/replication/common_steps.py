@@ -10,7 +10,7 @@ import math
 from harness import power_switch
 from harness.hosts import HOSTS, SECOND_NETWORK, expect
 
-from steps.replication.site import MAX_LAG_S, VIP, holders, installs, is_on
+from steps.replication.site import MAX_LAG_S, holders, installs, is_on
 
 H1, H2, WITNESS = HOSTS
 STEPS = []
@@ -131,24 +131,6 @@ def stop_with_lag(site):
     fall_behind(site, replica)
     site.shut_down(primary)
     site.expect_no_service(OBSERVE_S)
-    recover(site)
-
-
-@step
-def no_final_position(site):
-    """If the agent reports no position after the demotion, only the same host can take over."""
-    primary, replica = roles(site)
-    agent = f"/etc/raftctl/{site.database.agent}"
-    mute = (
-        f'#!/bin/sh\n[ "$1" != demote ] || {{ touch /run/mute; exec {agent}.real demote > /dev/null; }}\n'
-        f'[ ! -e /run/mute ] && exec {agent}.real "$@"\n'
-    )
-    site.lab.write(primary, {"mute": (mute, 0o755)})
-    site.run(primary, f"ln {agent} {agent}.real && mv /etc/raftctl/mute {agent}")
-    site.run(WITNESS, f"raftctl transfer {replica} --timeout 15", (1, 4))
-    site.expect_no_service(OBSERVE_S / 2)
-    site.run(primary, f"mv {agent}.real {agent} && rm /run/mute && sync -f /etc")
-    site.served_by(primary, replica)
     recover(site)
 
 
@@ -385,15 +367,6 @@ def restore(site):
     recover(site, may_copy=True)
 
 
-@step
-def repeated_setup(site):
-    """The recipe can be run again on a running site."""
-    with no_interruption(site):
-        site.on(site.servers, site.database.set_up)
-    site.run(WITNESS, f"raftctl transfer {site.replicas[0]}")
-    recover(site)
-
-
 # --- steps with a site of their own
 
 
@@ -435,57 +408,6 @@ def first_primary(site):
     site.settle()
     expect(site.primary == H2 and -1 in site.saved, "the data of h1 was not saved")
     site.verify(may_copy=True)
-
-
-@step
-@installs
-def added_and_undone(site):
-    """`apply` adds the key and removes it. Undoing the recipe keeps the data, and no stale copy serves."""
-    database = site.database
-    site.prepare()
-    site.start(replication=None, vip=None)
-    site.follow_recipe()
-    site.configure(replication=database.agent, vip=VIP)
-    site.on(HOSTS, "raftctl apply")
-    recover(site, may_copy=True)
-    site.run(H1, database.undo, 1)
-    site.run(H2, "raftctl drain")
-    site.configure(replication=None)
-    for host in H2, H1, WITNESS:
-        site.run(host, "raftctl apply")
-    site.wait("the record is gone", lambda: not site.succeeds(H1, "raftctl get raftctl/replication"))
-    # The last primary is stopped too, unless it is named. A repeated command changes nothing.
-    site.on(site.servers, f"{database.listen} && {database.undo} && {database.undo}")
-    expect(site.values(H2) is None, "the standby's copy still serves")
-    site.run(H1, f"{database.undo} primary && {database.undo}")
-    site.served_by(H1)
-    site.run(H2, "raftctl undrain")
-    site.shut_down(H2)
-    site.boot(H2)
-    site.run(H2, f"systemctl start {database.unit} && raftctl wait quorum")
-    site.shut_down(H1)
-    site.wait("the failover", lambda: holders() == [H2])
-    expect(site.values(H2) is None, "the VIP leads to a stale copy")
-    site.boot(H1)
-    site.wait("a writable database", lambda: site.is_primary(H1))
-    site.verify()
-    # The recipe can be repeated, and the stale copy stays read-only meanwhile.
-    site.on(site.servers, database.set_up)
-    expect(site.values(H2) and site.primaries() == [H1], "setup has not started the copy read-only")
-    site.configure(replication=database.agent)
-    for host in H1, H2, WITNESS:
-        site.run(host, "raftctl apply")
-    site.run(WITNESS, f"raftctl promote {H1} --yes", None)  # unless raftctl can tell that h1 has all the data
-    recover(site, may_copy=True)
-    # Without a drain, the removal of the key moves the VIP to the replica.
-    site.configure(replication=None)
-    for host in H2, H1, WITNESS:
-        site.run(host, "raftctl apply")
-    expect("is a replica of" in site.run(H2, f"{database.undo} primary 2>&1", 1), "the replica was kept")
-    site.run(H1, f"{database.undo} primary")
-    site.run(H2, f"{database.undo} && raftctl drain")
-    site.served_by(H1)
-    site.verify()
 
 
 @step

@@ -187,7 +187,5 @@ def run(site, count, seed):
                 f"fault {number} of seed {seed}: {fault.__name__}, with {site.primary} as the primary"
             )
             lost = recover(site, **fault(site, random.Random(f"{seed} {number}")))
-        if site.database.tidy:
-            site.ask(site.primary, site.database.tidy, None)
         gap = site.clients.longest_gap_s(started)
         print(f"{number:4} {fault.__name__:30} {gap:5.1f} s without a write, {lost} lost", flush=True)

@@ -1,4 +1,4 @@
-"""Debian's PostgreSQL with the recipe postgres-replica, for `replication` and `databases`."""
+"""Debian's PostgreSQL with the built-in agent, for `replication` and `databases`."""
 
 import struct
 
@@ -28,12 +28,9 @@ class Postgres(Database):
 
     start = _START + " && " + sql(f"alter role postgres password '{PASSWORD}'")
     seed = sql(_CREATE, "insert into writes values (0)")
+    # Only the previous release's `setup` prepares the database. With this one, `svcinstall` or `apply` does.
     set_up = f"(umask 077; echo {PASSWORD} > /etc/raftctl/postgres.password) && {SETUP}"
     promote_by_hand = sql("select not pg_is_in_recovery() or pg_promote()")
-    # Each promotion copies the current WAL segment, and those copies stay until the WAL has moved on.
-    tidy = sql("select pg_switch_wal()", "checkpoint")
-    undo = f"{SETUP} undo"
-    listen = f"""echo "listen_addresses = '*'" >> {CONF}/postgresql.conf"""
     erase = f"""cd / && rm -r {DATA}/* &&
         {AS_POSTGRES} sh -c "echo {PASSWORD} | {BIN}/initdb --locale C.UTF-8 --pwfile /dev/stdin {DATA}" """
     deny_room = "fallocate -l $(($(df -B1 --output=avail /var | sed 1d) - 110000000)) /var/filler"

@@ -7,8 +7,8 @@ import time
 from harness.hosts import HOSTS, expect
 from support.man_pages import display
 
-from steps.replication.common_steps import RAFTCTL_PIDS, no_interruption, recover, roles
-from steps.replication.site import PASSWORD, VIP, installs, session
+from steps.replication.common_steps import OBSERVE_S, no_interruption, recover, roles
+from steps.replication.site import PASSWORD, VIP, holders, installs, session
 
 H1, H2, WITNESS = HOSTS
 AS_POSTGRES = "setpriv --reuid postgres --regid postgres --init-groups --reset-env"
@@ -17,13 +17,8 @@ BIN = f"/usr/lib/postgresql/{VERSION}/bin"
 CONF = f"/etc/postgresql/{VERSION}/main"
 DATA = f"/var/lib/postgresql/{VERSION}/main"
 SETUP = "/root/postgres-replica/setup"
-_SPY = '#!/bin/sh\necho "$*" >> /run/arguments\nexec "$0.real" "$@"\n'
-# Runs a program until it has written something, freezes it, and says so.
-_STALL = """\
-#!/bin/sh
-case "$*" in *postgresql*main*) ;; *) exec "$0.real" "$@" ;; esac
-"$0.real" "$@" & sleep 0.1; kill -STOP $!; touch /run/postgresql/stalled; wait $!
-"""
+POSTMASTER = "cat /run/postgresql/*.pid"
+PASSWORD_FILE = "/etc/raftctl/postgres.password"
 
 
 def sql(*statements):
@@ -32,14 +27,25 @@ def sql(*statements):
     return f"(cd / && {AS_POSTGRES} psql -XAtq -v ON_ERROR_STOP=1 {options})"
 
 
-def agent(site, host, words, variables="", status=0):
-    return site.run(host, f"{variables} /etc/raftctl/postgres-agent {words} 2>&1", status).rpartition("\n")[2]
+def agent(site, host, words, variables=""):
+    """Run a verb, and return its last line."""
+    return site.run(host, f"{variables} raftctl postgres-agent {words}").rpartition("\n")[2]
 
 
-def wrap(site, host, program, script):
-    """Replace a program with a script, which finds the original in "$0.real"."""
-    site.lab.write(host, {"wrapper": (script, 0o755)})
-    site.run(host, f"mv {program} {program}.real && mv /etc/raftctl/wrapper {program} && sync -f /etc")
+def identify_data(site, host):
+    """Return a value that a copy of the primary changes, and that a rewind does not."""
+    return site.run(host, f"stat -c %i {DATA}")
+
+
+def await_problem(site, code, text):
+    def is_reported():
+        return any(each["code"] == code and text in str(each) for each in site.problems())
+
+    site.wait(f"status reports {code} for {text}", is_reported)
+
+
+def write_password(site, hosts, password):
+    site.on(hosts, f"(umask 077; printf '%s\\n' {shlex.quote(password)} > {PASSWORD_FILE})")
 
 
 def discard_wal(site):
@@ -56,7 +62,7 @@ def debian_tools(site):
     with no_interruption(site):
         site.run(primary, f"{control} reload && logrotate -f /etc/logrotate.d/postgresql-common")
         site.run(replica, f"""echo "SITE = 'lab'" >> {CONF}/environment""")
-        site.run(replica, f"""sed -i "s/ = '/ = '-o -cwork_mem=5MB /" {CONF}/pg_ctl.conf && {SETUP}""")
+        site.run(replica, f"""sed -i "s/ = '/ = '-o -cwork_mem=5MB /" {CONF}/pg_ctl.conf && raftctl apply""")
         site.run(
             replica, f"{control} restart && grep -z ^SITE=lab /proc/$(cat /run/postgresql/*.pid)/environ"
         )
@@ -65,7 +71,8 @@ def debian_tools(site):
     # In a pause, raftctl would not demote a primary.
     for restart in (
         f"{AS_POSTGRES} {control} stop && sleep 2 && ! pgrep -x postgres && {AS_POSTGRES} {control} start",
-        f"sed -i 's/-p [^ ]*postgres//' {CONF}/pg_ctl.conf && {control} stop && {control} start && {SETUP}",
+        f"sed -i 's/-p [^ ]*postgres//' {CONF}/pg_ctl.conf && {control} stop && {control} start && "
+        f"raftctl apply && grep raftctl-postgres {CONF}/pg_ctl.conf",
     ):
         site.run(WITNESS, "raftctl pause")
         site.run(site.primary, f"cd / && {restart}")
@@ -99,7 +106,7 @@ def limits(site):
     for value in 200, 50:
         line = f"echo max_connections = {value} > {CONF}/conf.d/limit.conf"
         site.run(replica, f"{line} && systemctl restart {site.database.unit}")
-        site.settle()
+        site.settle(allowed=["database_differs"])
         site.run(WITNESS, f"raftctl transfer {site.replicas[0]}")
         recover(site)
     site.run(replica, f"rm {CONF}/conf.d/limit.conf")
@@ -108,7 +115,7 @@ def limits(site):
 def crowded(site):
     """A primary whose clients have taken every connection has not failed."""
     primary, _ = roles(site)
-    before = site.run(primary, "cat /run/postgresql/*.pid")
+    before = site.run(primary, POSTMASTER)
     with contextlib.ExitStack() as stack:
         end = time.monotonic() + 6
         while time.monotonic() < end:
@@ -116,21 +123,20 @@ def crowded(site):
                 stack.enter_context(session(site.database, VIP))
                 end = time.monotonic() + 6
             time.sleep(0.01)
-        expect(site.run(primary, "cat /run/postgresql/*.pid") == before, "the primary was restarted")
+        expect(site.run(primary, POSTMASTER) == before, "the primary was restarted")
     recover(site)
 
 
 def wal_gone(site):
     """A replica copies the database again if it has missed too much WAL, or starts without files."""
     _, replica = roles(site)
-    identity = f"stat -c %i {DATA}"
-    before = site.run(replica, identity)
+    before = identify_data(site, replica)
     with no_interruption(site):
         site.run(replica, f"systemctl stop {site.database.unit}")
         discard_wal(site)
         site.run(replica, f"systemctl start {site.database.unit}")
         recover(site)
-        expect(site.run(replica, identity) != before, "the primary still had the WAL")
+        expect(identify_data(site, replica) != before, "the primary still had the WAL")
         site.run(replica, f"systemctl stop {site.database.unit} && rm -r {DATA}/*")
         site.write_for(5)
         site.run(replica, f"! ls -d {DATA}.* && systemctl start {site.database.unit}")
@@ -138,29 +144,60 @@ def wal_gone(site):
     site.run(replica, f"! ls -d {DATA}.*")
 
 
-def interrupted(site):
-    """A save, a rewind and a copy are completed after raftctl is killed, or the host loses its power."""
-    for program, has_power in (
-        ("/usr/bin/cp", True),
-        (f"{BIN}/pg_rewind", False),
-        (f"{BIN}/pg_basebackup", True),
-    ):
-        primary, replica = roles(site)
-        wrap(site, primary, program, _STALL)
-        site.isolate(primary)
-        site.served_by(replica)
-        if "basebackup" in program:
-            site.primary = replica
-            discard_wal(site)
-        site.heal()
-        site.wait(program, lambda host=primary: site.succeeds(host, "test -e /run/postgresql/stalled"))
-        site.run(primary, f"mv {program}.real {program} && rm /run/postgresql/stalled && sync -f /etc")
-        if has_power:
-            site.run(primary, f"kill -KILL {RAFTCTL_PIDS}")
-        else:
-            site.power_off(primary)
-        expect(recover(site, may_lose=True), "the isolated primary took no writes")
-        site.run(primary, f"! ls -d {DATA}.*")
+def unlogged(site):
+    """An unlogged table is reported, and prevents a switchover until the site accepts its loss."""
+    primary, replica = roles(site)
+    with no_interruption(site):
+        site.run(primary, sql("create unlogged table cache ()"))
+        await_problem(site, "database_not_replicated", "cache")
+        for command in f"transfer {replica}", f"drain {primary}":
+            said = site.run(WITNESS, f"raftctl {command} 2>&1", 1)
+            expect("acceptLoss" in said, f"{command} does not name the way out: {said}")
+        site.configure(acceptLoss="unlogged tables")
+        site.on(HOSTS, "raftctl apply")
+        site.settle()
+    site.run(WITNESS, f"raftctl transfer {replica}")
+    site.run(replica, sql("drop table cache"))
+    site.configure(acceptLoss=None)
+    site.on(HOSTS, "raftctl apply")
+    recover(site)
+
+
+def differences(site):
+    """A setting that only the primary has is reported, without `same`."""
+    site.run(site.primary, sql("alter system set lock_timeout = '1h'", "select pg_reload_conf()"))
+    await_problem(site, "database_differs", "lock_timeout")
+    site.run(site.primary, sql("alter system reset lock_timeout", "select pg_reload_conf()"))
+    recover(site)
+
+
+def new_password(site):
+    """`apply` changes the password without an interruption, and can be repeated."""
+    for password in f"new-{PASSWORD}", PASSWORD:
+        with no_interruption(site):
+            write_password(site, site.servers, password)
+            site.on(site.servers, "raftctl apply && raftctl apply && raftctl svcinstall")
+            site.run(site.replicas[0], f"systemctl restart {site.database.unit}")
+            recover(site)
+
+
+@installs
+def rewound(site):
+    """A former primary that is larger than the WAL is saved and rewound, instead of copied."""
+    site.prepare()
+    sizes = "alter system set min_wal_size = '32MB'", "alter system set max_wal_size = '64MB'"
+    site.on(site.servers, sql(*sizes, "select pg_reload_conf()"))
+    site.run(H1, f"{site.database.fill(300)} && {sql('checkpoint')}")
+    site.follow_recipe()
+    site.start()
+    recover(site)
+    primary, replica = roles(site)
+    before = identify_data(site, primary)
+    site.isolate(primary)
+    site.served_by(replica)
+    expect(recover(site, may_lose=True), "the isolated primary took no writes")
+    expect(identify_data(site, primary) == before, "the former primary has copied the database")
+    site.run(primary, f"! ls -d {DATA}.*")
 
 
 def _make_synchronous(site):
@@ -194,134 +231,129 @@ def synchronous(site):
 
 
 @installs
-def twins(site):
-    """Two promotions at the same offset are different histories, though their timelines have one number."""
+def verbs(site):
+    """Without a daemon, the verbs make a replica and switch over to it."""
     site.prepare()
     site.follow_recipe()
+    site.configure()
+    site.on(site.servers, "raftctl svcinstall")
+    expect(agent(site, H2, "position").startswith("replica empty"), "a new database is not empty")
     agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
-    site.wait("the replica", lambda: site.values(H2))
-    agent(site, H1, "demote", "RAFTCTL_PLANNED=1")
-    site.run(H1, f"systemctl start {site.database.unit}")
-    histories = set()
-    for host in H2, H1:
-        histories.add(agent(site, host, "promote", f"RAFTCTL_PROMOTION={host}").split()[1])
-        site.run(host, site.database.add(host[1:]))
-    expect(len(histories) == 2 and len({each.split("-")[0] for each in histories}) == 1, str(histories))
-    agent(site, H2, "demote")
-    site.run(H2, f"systemctl start {site.database.unit}")
-    agent(site, H2, f"follow {H1}", status=1)
-    expect(site.values(H2) == {0, 2}, "the data was discarded without permission")
-    agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
-    site.wait("the primary's data", lambda: site.values(H2) == {0, 1})
-
-
-@installs
-def torn_history(site):
-    """A power loss soon after `promote` on a running primary leaves a history that replicas can copy."""
-
-    def position(host):
-        site.wait("a position", lambda: site.succeeds(host, "/etc/raftctl/postgres-agent position"))
-        return agent(site, host, "position").split()
-
-    def promote(promotion):
-        site.run(H1, f"systemctl start {site.database.unit}")
-        position(H1)
-        agent(site, H1, "promote", f"RAFTCTL_PROMOTION={promotion}")
-
-    site.prepare()
-    site.follow_recipe()
-    agent(site, H1, "demote", "RAFTCTL_PLANNED=1")
-    promote("first")
-    site.run(H1, f"chmod g+r {DATA}/pg_wal/*.history && sync -f /var")
-    promote("repeated")
-    expect(not site.run(H1, f"find {DATA}/pg_wal/*.history ! -perm -g+r"), "the file's mode has changed")
-    # This commits the file system's journal, and with it the new size of a file whose data is not on disk.
-    site.run(H1, "touch /var/marker && sync /var/marker")
-    site.power_off(H1)
-    site.boot(H1)
-    promote("after-boot")
-    agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
-    histories = position(H1)[1], position(H2)[1]
-    expect(histories[0] == histories[1], f"the replica has another history: {histories}")
-    agent(site, H2, f"follow {H1}")
-
-
-@installs
-def undone_limits(site):
-    """`setup` can start a copy that `setup undo` has stopped, also with a lower max_connections."""
-    site.prepare()
-    site.follow_recipe()
-    agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
-    site.wait("the replica", lambda: site.values(H2))
-    site.run(H1, f"{SETUP} undo primary")
-    site.run(H2, f"{SETUP} undo")
-    site.on(site.servers, f"echo max_connections = 50 > {CONF}/conf.d/limit.conf")
-    site.run(H1, f"systemctl restart {site.database.unit}")
-    site.on(site.servers, SETUP)
-    expect(site.values(H2) and site.primaries() == [H1], "setup has not started the copy read-only")
-    agent(site, H2, f"follow {H1}")
     site.run(H1, site.database.add(1))
     site.wait("the primary's data", lambda: site.values(H2) == {0, 1})
-    # The last primary, stopped by mistake
-    site.run(H1, f"systemctl restart {site.database.unit} && {SETUP} undo")
-    site.run(H1, f"echo max_connections = 40 > {CONF}/conf.d/limit.conf && {SETUP} undo primary")
-    site.run(H1, f"! grep -r raftctl-postgres {CONF} && systemctl restart {site.database.unit}")
-    state = site.run(H1, sql("select current_setting('max_connections'), pg_is_in_recovery()"))
-    expect(state == "40|f", f"the last primary is not writable with its own limit: {state}")
+    agent(site, H1, "demote", "RAFTCTL_PLANNED=1")
+    agent(site, H2, "promote", "RAFTCTL_PROMOTION=second")
+    site.run(H2, site.database.add(2))
+    agent(site, H1, f"follow {H2}")
+    site.wait("the new primary's data", lambda: site.values(H1) == {0, 1, 2})
+    expect(site.primaries() == [H2], "h2 is not the only primary")
 
 
 @installs
-def setup_refusals(site):
-    """`setup` changes nothing if it would expose the data, or could not copy it."""
+def added_and_removed(site):
+    """`apply` adds the key and removes it. No stale copy serves, and max_connections can then be lowered."""
+    database = site.database
     site.prepare()
-    site.run(H1, "raftctl recipe postgres-replica /root/postgres-replica")
-    state = f"cat /run/postgresql/*.pid; grep -r . {CONF}; ls /etc/raftctl /usr/local/lib /etc/systemd/system"
+    site.start(replication=None, vip=None)
+    site.follow_recipe()
+    site.configure(replication=database.agent, vip=VIP)
+    site.on(HOSTS, "raftctl apply")
+    recover(site, may_copy=True)
+    primary, replica = roles(site)
+    postmaster = site.run(primary, POSTMASTER)
+    site.configure(replication=None)
+    said = site.run(primary, "raftctl apply 2>&1", (1, 2))
+    expect(f"first apply the file on {replica}" in said, said)
+    for host in replica, primary, WITNESS:
+        site.run(host, "raftctl apply")
+    site.served_by(primary)
+    expect(site.run(primary, POSTMASTER) == postmaster, "the last primary was restarted")
+    expect(site.values(replica) is None, "the standby's copy still serves")
+    site.wait("the record is gone", lambda: not site.succeeds(primary, "raftctl get raftctl/replication"))
+
+    site.on(site.servers, f"echo max_connections = 50 > {CONF}/conf.d/limit.conf")
+    site.shut_down(replica)
+    site.boot(replica)
+    site.run(replica, f"systemctl start {database.unit} && raftctl wait quorum")
+    site.shut_down(primary)
+    site.expect_no_service(OBSERVE_S)
+    expect(site.values(replica) is None, "the stale copy has started")
+    site.boot(primary)
+    site.served_by(primary)
+    site.verify()
+
+    site.configure(replication=database.agent)
+    site.run(replica, "raftctl apply")
+    expect(site.values(replica) and site.primaries() == [primary], "the stale copy is not read-only")
+    for host in primary, WITNESS:
+        site.run(host, "raftctl apply")
+    # The command is not needed if raftctl can tell which server has all the data.
+    choice = f"raftctl promote {primary} --yes"
+    site.wait("a primary", lambda: holders() or site.succeeds(WITNESS, choice))
+    site.run(replica, "raftctl undrain")
+    # The replica has started with the limit of its old data.
+    site.settle(allowed=["database_differs"])
+    site.run(replica, f"systemctl restart {database.unit}")
+    recover(site, may_copy=True)
+    expect(set(site.on(site.servers, sql("show max_connections"))) == {"50"}, "the limit is not lower")
+
+
+@installs
+def refused_databases(site):
+    """`svcinstall` and `apply` change nothing if they would expose the data, or could not copy it."""
+    site.prepare()
+    site.start(replication=None, vip=None)
+    site.configure(replication=site.database.agent, vip=VIP)
+    state = f"{POSTMASTER}; grep -r . {CONF}; ls /etc/raftctl /usr/local/lib /etc/systemd/system"
 
     def expect_refusal(cause, reason, repair):
         site.run(H1, cause)
         before = site.run(H1, state)
-        output = site.run(H1, f"{SETUP} 2>&1", 1)
-        expect(reason in output, f"setup does not say why: {output}")
-        expect(site.run(H1, state) == before, "setup has changed the host")
+        for command in "svcinstall", "apply":
+            output = site.run(H1, f"raftctl {command} 2>&1", 2)
+            expect(reason in output, f"{command} does not say why: {output}")
+            expect(site.run(H1, state) == before, f"{command} has changed the host")
         site.run(H1, repair)
 
-    expect_refusal("true", "put a password", f"echo {PASSWORD} > /etc/raftctl/postgres.password")
+    def expect_setting_refused(name, value, reason):
+        changes = f"set {name} = '{value}'", f"reset {name}"
+        cause, repair = (sql(f"alter system {each}", "select pg_reload_conf()") for each in changes)
+        expect_refusal(cause, reason, repair)
+
+    expect_refusal("true", "needs a password", "true")
+    write_password(site, site.servers, PASSWORD)
     rules = f"{CONF}/pg_hba.conf"
     expect_refusal(f"echo host all all all trust >> {rules}", "without a password", f"sed -i '$d' {rules}")
     space = "install -d -o postgres /srv/space && " + sql("create tablespace space location '/srv/space'")
     expect_refusal(space, "tablespaces", sql("drop tablespace space"))
-    unlogged = sql("create unlogged table cache ()")
-    expect_refusal(unlogged, "unlogged", sql("alter table cache set logged", "checkpoint"))
-    slot = "alter system set primary_slot_name = '{}'", "select pg_reload_conf()"
-    expect_refusal(sql(slot[0].format("old"), slot[1]), "slot", sql(slot[0].format(""), slot[1]))
+    table = sql("create unlogged table cache ()")
+    expect_refusal(table, "unlogged", sql("alter table cache set logged", "checkpoint"))
+    expect_setting_refused("primary_slot_name", "old", "slot")
+    expect_setting_refused("listen_addresses", "localhost", VIP)
     expect_refusal(sql("create role raftctl"), "in use", sql("drop role raftctl"))
-    expect_refusal(f"pg_createcluster {VERSION} other", "name one", f"pg_dropcluster {VERSION} other")
+    expect_refusal(f"pg_createcluster {VERSION} other", "several", f"pg_dropcluster {VERSION} other")
     expect_refusal(f"chown root {DATA}/..", "ordinary directory", f"chown postgres {DATA}/..")
-    site.run(H1, SETUP)
-    expect(site.values(H1) == {0} and site.is_primary(H1), "the data is gone, or read-only")
+    site.on(HOSTS, "raftctl apply")
+    recover(site, may_copy=True)
 
 
 @installs
-def setup_secrets(site):
+def hidden_password(site):
     """Nobody can see the password, and root follows no link that postgres has made."""
     site.prepare()
-    secret = "a \\very: 'odd' $password"
-    for host in site.servers:
-        for program in "/usr/bin/setpriv", "/usr/bin/sed", "/usr/bin/setsid":
-            site.run(host, "install -m 666 /dev/null /run/arguments")
-            wrap(site, host, program, _SPY)
+    site.configure()
+    write_password(site, site.servers, "a \\very: 'odd' $password")
     site.on(site.servers, sql("alter system set log_statement = 'all'", "select pg_reload_conf()"))
     site.run(H1, "install -m 600 /dev/null /root/planted")
     for name in "conf.d/raftctl.conf", "raftctl.pgpass":
         site.run(H1, f"{AS_POSTGRES} ln -s /root/planted {CONF}/{name}")
-    site.on(site.servers, f"printf '%s\\n' {shlex.quote(secret)} > /etc/raftctl/postgres.password")
-    site.on(site.servers, f"raftctl recipe postgres-replica /root/postgres-replica && {SETUP}")
-    site.run(H1, "test ! -s /root/planted")
-    agent(site, H2, f"follow {H1}", "RAFTCTL_DISCARD=1")
-    site.wait("the replica", lambda: site.values(H2))
+        site.run(H1, "raftctl svcinstall", (1, 2))
+        site.run(H1, f"test ! -s /root/planted && rm {CONF}/{name}")
+    site.start()
+    recover(site, may_copy=True)
     site.run(H2, f"cd / && psql -w -h {H1} -U raftctl postgres -c '' 2>&1 | grep 'no password supplied'")
     for host in site.servers:
-        site.run(host, "grep -q psql /run/arguments && ! grep -r very: /run/arguments /var/log")
+        site.run(host, "! { cat /var/log/postgresql/*; journalctl; } | grep -aE 'very.?: .{1,2}odd'")
         readable = site.run(host, "runuser -u nobody -- grep -rlsE 'very.?: .odd' /etc /var/lib", None)
         expect(not readable, f"anyone can read the password in {readable}")
 
@@ -332,11 +364,13 @@ STEPS = (
     limits,
     crowded,
     wal_gone,
-    interrupted,
+    unlogged,
+    differences,
+    new_password,
+    rewound,
     synchronous,
-    twins,
-    torn_history,
-    undone_limits,
-    setup_refusals,
-    setup_secrets,
+    verbs,
+    added_and_removed,
+    refused_databases,
+    hidden_password,
 )

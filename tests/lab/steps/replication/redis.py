@@ -32,7 +32,6 @@ class Redis(Database):
     start = "systemctl enable --now redis-server"
     seed = f"{CLI} sadd writes 0"
     set_up = f"(umask 077; echo {PASSWORD} > /etc/raftctl/redis.password) && /root/redis/setup"
-    undo = "/root/redis/setup undo"
     erase = "rm -r /var/lib/redis/*"
     promote_by_hand = f"{CLI} replicaof no one"
     deny_room = "mount -t tmpfs -o size=4k none /var/backups && head -c 4096 /dev/zero > /var/backups/filler"

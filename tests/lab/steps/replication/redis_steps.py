@@ -4,8 +4,8 @@ import shlex
 
 from harness.hosts import HOSTS, expect
 
-from steps.replication.common_steps import recover, roles
-from steps.replication.site import PASSWORD, installs
+from steps.replication.common_steps import OBSERVE_S, no_interruption, recover, roles
+from steps.replication.site import PASSWORD, VIP, holders, installs
 
 H1, H2, WITNESS = HOSTS
 CLI = f"REDISCLI_AUTH={PASSWORD} redis-cli -e"
@@ -157,4 +157,90 @@ def resynchronized(site):
     site.wait("the position", lambda: "unknown" not in agent(site, H2, "position"))
 
 
-STEPS = (busy, torn_log, password, refusals, secrets, chain, resynchronized)
+def no_final_position(site):
+    """If the agent reports no position after the demotion, only the same host can take over."""
+    primary, replica = roles(site)
+    agent = f"/etc/raftctl/{site.database.agent}"
+    mute = (
+        f'#!/bin/sh\n[ "$1" != demote ] || {{ touch /run/mute; exec {agent}.real demote > /dev/null; }}\n'
+        f'[ ! -e /run/mute ] && exec {agent}.real "$@"\n'
+    )
+    site.lab.write(primary, {"mute": (mute, 0o755)})
+    site.run(primary, f"ln {agent} {agent}.real && mv /etc/raftctl/mute {agent}")
+    site.run(WITNESS, f"raftctl transfer {replica} --timeout 15", (1, 4))
+    site.expect_no_service(OBSERVE_S / 2)
+    site.run(primary, f"mv {agent}.real {agent} && rm /run/mute && sync -f /etc")
+    site.served_by(primary, replica)
+    recover(site)
+
+
+def repeated_setup(site):
+    """The recipe can be run again on a running site."""
+    with no_interruption(site):
+        site.on(site.servers, site.database.set_up)
+    site.run(WITNESS, f"raftctl transfer {site.replicas[0]}")
+    recover(site)
+
+
+@installs
+def added_and_undone(site):
+    """`apply` adds the key and removes it. Undoing the recipe keeps the data, and no stale copy serves."""
+    database = site.database
+    site.prepare()
+    site.start(replication=None, vip=None)
+    site.follow_recipe()
+    site.configure(replication=database.agent, vip=VIP)
+    site.on(HOSTS, "raftctl apply")
+    recover(site, may_copy=True)
+    site.run(H1, f"{SETUP} undo", 1)
+    site.run(H2, "raftctl drain")
+    site.configure(replication=None)
+    for host in H2, H1, WITNESS:
+        site.run(host, "raftctl apply")
+    site.wait("the record is gone", lambda: not site.succeeds(H1, "raftctl get raftctl/replication"))
+    # The last primary is stopped too, unless it is named. A repeated command changes nothing.
+    site.on(site.servers, f"{SETUP} undo && {SETUP} undo")
+    expect(site.values(H2) is None, "the standby's copy still serves")
+    site.run(H1, f"{SETUP} undo primary && {SETUP} undo")
+    site.served_by(H1)
+    site.run(H2, "raftctl undrain")
+    site.shut_down(H2)
+    site.boot(H2)
+    site.run(H2, f"systemctl start {database.unit} && raftctl wait quorum")
+    site.shut_down(H1)
+    site.wait("the failover", lambda: holders() == [H2])
+    expect(site.values(H2) is None, "the VIP leads to a stale copy")
+    site.boot(H1)
+    site.wait("a writable database", lambda: site.is_primary(H1))
+    site.verify()
+    # The recipe can be repeated, and the stale copy stays read-only meanwhile.
+    site.on(site.servers, database.set_up)
+    expect(site.values(H2) and site.primaries() == [H1], "setup has not started the copy read-only")
+    site.configure(replication=database.agent)
+    for host in H1, H2, WITNESS:
+        site.run(host, "raftctl apply")
+    site.run(WITNESS, f"raftctl promote {H1} --yes", None)  # unless raftctl can tell that h1 has all the data
+    recover(site, may_copy=True)
+    # Without a drain, the removal of the key moves the VIP to the replica.
+    site.configure(replication=None)
+    for host in H2, H1, WITNESS:
+        site.run(host, "raftctl apply")
+    expect("is a replica of" in site.run(H2, f"{SETUP} undo primary 2>&1", 1), "the replica was kept")
+    site.run(H1, f"{SETUP} undo primary")
+    site.run(H2, f"{SETUP} undo && raftctl drain")
+    site.served_by(H1)
+    site.verify()
+
+
+STEPS = (
+    no_final_position,
+    repeated_setup,
+    added_and_undone,
+    busy,
+    torn_log,
+    password,
+    refusals,
+    secrets,
+    chain,
+    resynchronized,
+)

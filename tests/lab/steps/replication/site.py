@@ -72,11 +72,8 @@ class Database:
     start = ""  # starts the database as the package's installation does
     seed = ""  # before the recipe, on a host that is to hold data: creates the set, with the value 0
     set_up = ""  # the manual's commands after `raftctl recipe`, with PASSWORD; also lets `connect` in
-    undo = ""  # the manual's command for a standby; with " primary", it leaves a writable database
-    listen = "true"  # after that, keeps the database on the network through a restart
     erase = ""  # with the unit stopped: leaves the files of a database without data
     promote_by_hand = ""
-    tidy = ""  # on the primary, between random faults: frees the room that promotions have taken
     deny_room = ""  # leaves no room for a copy, but enough for raftctl and the database
     restore_room = ""  # reverses that, and fails if a `save` has left files behind
     log = ""  # prints the end of the database's own log
