@@ -126,11 +126,11 @@ def same_hardened(site):
     _expect_findings(site, ("file_differs", HBA))
 
 
-def _follow_recipe(site, recipe, name):
-    password = f"(umask 077; echo password-of-the-lab > /etc/raftctl/{name}.password)"
-    output, _ = site.on(SERVERS, f"{password} && raftctl recipe {recipe} /root/{name} && /root/{name}/setup")
-    keys = json.loads(f"{{{output.splitlines()[-1]}}}")
-    expect(keys["same"], f"{recipe} does not set the key")
+def _write_password(site, name):
+    site.on(SERVERS, f"(umask 077; echo password-of-the-lab > /etc/raftctl/{name}.password)")
+
+
+def _expect_quiet_switchovers(site, **keys):
     site.install(services=None, **keys)
     for _ in range(2):
         site.run(WITNESS, f"raftctl transfer {site.standby}")
@@ -141,17 +141,23 @@ def _follow_recipe(site, recipe, name):
 def same_redis(site):
     """The keys that the recipe for Redis prints stay quiet through switchovers."""
     site.on(SERVERS, "sed -i /^rdb-key-save-delay/d /etc/redis/redis.conf")
-    _follow_recipe(site, "redis", "redis")
+    _write_password(site, "redis")
+    output, _ = site.on(SERVERS, "raftctl recipe redis /root/redis && /root/redis/setup")
+    keys = json.loads(f"{{{output.splitlines()[-1]}}}")
+    expect(keys["same"], "the recipe does not set the key")
+    _expect_quiet_switchovers(site, **keys)
 
 
 def same_postgres(site):
-    """Likewise for PostgreSQL, until a client is admitted on the leader only."""
+    """So do the files of a replicated PostgreSQL, until a client is admitted on the leader only."""
     _install(site, "postgresql", "pg_ctlcluster")
     site.on(SERVERS, "systemctl enable postgresql && systemctl restart postgresql")
     site.run("h1", "cd / && runuser -u postgres -- psql -c 'create table a ()'")
-    _follow_recipe(site, "postgres-replica", "postgres")
-    site.run(site.leader, f"echo 'host all all 10.77.0.0/24 scram-sha-256' >> {HBA}")
-    _await_problems(site, "files_differ")
+    _write_password(site, "postgres")
+    _expect_quiet_switchovers(site, replication="postgres-agent", same=["/etc/postgresql"])
+    rule = "host all all 10.77.0.0/24 scram-sha-256"
+    site.run(site.leader, f"echo '{rule}' >> {HBA} && systemctl reload postgresql")
+    _await_problems(site, "files_differ", "database_differs")
     _expect_findings(site, ("file_differs", HBA))
 
 
