@@ -24,6 +24,8 @@ RECIPE_AGENT = f"/etc/raftctl/{AGENT}"
 RECIPE_STEPS = f"{START_SCRIPT}.2.0.0"
 _AGENT_SHA256 = "fe9aa384b3f137e0fac67735aa741d1f69ced117b7a5bdb8e624a9500b38d823"
 _STEPS_SHA256 = "9182a50c301b13f1a04b48b4e47145aab81c95393d50a1ece05f183224f68cac"
+_UNITS = "/etc/systemd/system"
+_STALE = "# This copy is stale, because {}.service no longer replicates it; see: raftctl help streaming\n"
 _OWN_START = b"#!/bin/sh\n# Written by raftctl."
 # The values reach root's shell and a unit file, and postgres can choose them.
 _SITE_LINE = re.compile(r"VERSION=([0-9]+) CLUSTER=([\w.-]+) PORT=([0-9]+) DATA=(/[\w./-]+)\n", re.ASCII)
@@ -61,11 +63,11 @@ class PgCluster(NamedTuple):
 
     @property
     def drop_in(self) -> str:
-        return f"/etc/systemd/system/{self.unit}.d/replica.conf"
+        return f"{_UNITS}/{self.unit}.d/replica.conf"
 
     @property
     def stale_drop_in(self) -> str:
-        return f"/etc/systemd/system/{self.unit}.d/stale.conf"
+        return f"{_UNITS}/{self.unit}.d/stale.conf"
 
     @property
     def site_line(self) -> str:
@@ -104,6 +106,18 @@ def read_site() -> PgCluster | None:
     """Return the cluster that is prepared on this host, if any. Raises `RaftctlError` or `OSError`."""
     text = read_text(SITE)
     return parse_site(text) if text else None
+
+
+def render_stale_drop_in(cluster: PgCluster, service: str) -> str:
+    """Return what keeps a copy stopped. An edit of start.conf would make the servers differ for "same"."""
+    return f"{_STALE.format(service)}[Unit]\nConditionPathExists=!{cluster.stale_drop_in}\n"
+
+
+def find_stale_copy(service: str) -> str:
+    """Return the drop-in with which `service` has stopped a copy for good, or ""."""
+    units = os.listdir(_UNITS) if os.path.isdir(_UNITS) else ()
+    paths = (f"{_UNITS}/{name}/stale.conf" for name in sorted(units) if name.startswith("postgresql@"))
+    return next((path for path in paths if read_text(path).startswith(_STALE.format(service))), "")
 
 
 def is_own_start_script(content: bytes) -> bool:

@@ -22,7 +22,7 @@ from raftctl.postgres.server import EMPTY, LimitTooLow, PgServer
 from raftctl.postgres.standby import PgStandby
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError
-from raftctl.util.exit_status import DONE
+from raftctl.util.exit_status import DONE, NO
 from raftctl.util.fs import reason
 
 _VERBS = ("position", "promote", "demote", "save", "follow")
@@ -207,7 +207,8 @@ def main(arguments: list[str]) -> int:
             raise RaftctlError(_UNPREPARED)
     except (RaftctlError, OSError) as error:
         if verb not in _SETUP_STEPS:
-            raise RaftctlError(_explain(error)) from None
+            print(_explain(error), file=sys.stderr)
+            return NO
         cause, hint = (error.cause, error.hint) if isinstance(error, RaftctlError) else (_explain(error), "")
         _send({"cause": cause, "hint": hint})
     return DONE

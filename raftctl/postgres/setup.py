@@ -14,6 +14,7 @@ from raftctl.failover.database.agent_protocol import AgentSite, DatabasePlan, Fa
 from raftctl.postgres import checks, layout, primary, programs
 from raftctl.postgres.data_directory import AUTO_CONF, remove
 from raftctl.postgres.layout import START_SCRIPT, read_bytes, read_text
+from raftctl.postgres.libpq import quote
 from raftctl.postgres.programs import UNIT_TIMEOUT_S, as_postgres
 from raftctl.postgres.server import PgServer
 from raftctl.util.errors import RaftctlError, UsageError
@@ -25,6 +26,8 @@ _OPTION = f"-p {START_SCRIPT}"
 _LISTEN_EVERYWHERE = "listen_addresses = '*'\n"
 # What the server was before it was prepared, unless it was writable.
 _ORIGIN = "raftctl.origin"
+# The site's ALTER SYSTEM value of synchronous_standby_names, if any, from before `release` cleared it.
+_WAITED_FOR = "raftctl.waited-for"
 _STANDBY = "standby"
 _STALE = "stale"
 # A site's own choices are kept. `start.sh` enforces the first two.
@@ -33,6 +36,8 @@ _SETTINGS = """select format(E'%s = %L\\n', name, value) from pg_settings join (
     ('wal_retrieve_retry_interval', '1s'), ('wal_sender_timeout', '10s'), ('wal_receiver_timeout', '10s')
     ) wanted (name, value) using (name) where value = 'on' or name not in (select lower(name)
         from pg_file_settings where sourcefile not like '%/conf.d/raftctl.conf') order by name"""
+_OWN_STANDBY_NAMES = f"""select setting from pg_file_settings
+    where name = 'synchronous_standby_names' and sourcefile like '%/{AUTO_CONF}'"""
 _DROP_IN = string.Template(
     """\
 [Unit]
@@ -216,6 +221,17 @@ class HostSetup:
             self._require_state()
             if is_in_use:  # it keeps serving until raftctl takes it over
                 server.promote(os.urandom(16).hex())
+            self._resume_waiting()
+
+    def _resume_waiting(self) -> None:
+        path = f"{self._cluster.data}/{_WAITED_FOR}"
+        if os.path.exists(path) and self._server.query(_OWN_STANDBY_NAMES) == [[""]]:
+            names = read_text(path)
+            self._server.query(
+                f"alter system set synchronous_standby_names = {quote(names) if names else 'default'}"
+            )
+            self._server.query("select pg_reload_conf()")
+        remove(path)
 
     def _require_state(self) -> None:
         if not self._server.await_state(UNIT_TIMEOUT_S):
@@ -238,9 +254,7 @@ class HostSetup:
                 farewell is Farewell.AS_BEFORE and self._was_writable()
             )
         if farewell is Farewell.STOP or (origin == _STALE and farewell is Farewell.AS_BEFORE):
-            # An edit of start.conf would make the servers differ for "same".
-            note = "# This copy is stale; see: raftctl help streaming"
-            _write(cluster.stale_drop_in, f"{note}\n[Unit]\nConditionPathExists=!{cluster.stale_drop_in}\n")
+            _write(cluster.stale_drop_in, layout.render_stale_drop_in(cluster, self._site.service))
             _systemctl("daemon-reload")
             _systemctl("stop", cluster.unit)
             self._stop()
@@ -286,5 +300,7 @@ class HostSetup:
             if self._server.query(
                 r"select where current_setting('synchronous_standby_names') ~ '\*|raftctl'"
             ):
+                names = "".join(value for (value,) in self._server.query(_OWN_STANDBY_NAMES))
+                write_atomic(f"{self._cluster.data}/{_WAITED_FOR}", os.fsencode(names))
                 self._server.query("alter system set synchronous_standby_names = ''")
                 self._server.query("select pg_reload_conf()")

@@ -28,6 +28,7 @@ from raftctl.cli.install.unit_file import Overrides
 from raftctl.cli.waiting import poll
 from raftctl.config import installed_unit
 from raftctl.config.locate import DEFAULT_CONFIG
+from raftctl.config.schema import NodeConfig
 from raftctl.failover.database.agent_protocol import Farewell
 from raftctl.failover.database.rules import EMPTY, DatabaseRole
 from raftctl.failover.model import ChangeState
@@ -76,10 +77,10 @@ def _run(argv: Sequence[str], say: Say, hidden: Collection[str] = ()) -> None:
         raise RaftctlError(last.cause or last.message or f"{argv[-1]} failed")
 
 
-def _detach_primary() -> None:
+def _detach_primary(node: NodeConfig) -> None:
     status = ask_status()
     if status and database_setup.choose_farewell(status) is Farewell.KEEP:
-        builtin.release(Farewell.STOP_WAITING)
+        builtin.release(node, Farewell.STOP_WAITING)
 
 
 def _choose_first_primary(address: str, say: Say) -> None:
@@ -158,7 +159,7 @@ class StepRunner:
         steps: dict[StepKind, Callable[[], None]] = {
             StepKind.SAVE: self._save,
             StepKind.UPGRADE: lambda: self._update(with_files=False),
-            StepKind.DETACH: _detach_primary,
+            StepKind.DETACH: lambda: _detach_primary(self._staged.loaded.nodes[0]),
             StepKind.TRY: self._try,
             StepKind.CONFIRM: self._confirm,
             StepKind.MOVE: lambda: self._move(target),

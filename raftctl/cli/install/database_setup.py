@@ -41,7 +41,9 @@ def uses_builtin(node: NodeConfig) -> bool:
 def plan(node: NodeConfig, status: StatusReply | None = None) -> DatabaseStep | None:
     """Return what the file calls for, apart from `is_removed`. Needs root; raises `RaftctlError`."""
     if is_abandoned(node) and not (status and is_running_builtin(status)):
-        return DatabaseStep((describe(Farewell.AS_BEFORE),), functools.partial(release, Farewell.AS_BEFORE))
+        return DatabaseStep(
+            (describe(Farewell.AS_BEFORE),), functools.partial(release, node, Farewell.AS_BEFORE)
+        )
     if not uses_builtin(node):
         return None
     found = builtin.examine(node)
@@ -123,8 +125,8 @@ def describe(farewell: Farewell, *, is_done: bool = False) -> str:
     return text.format("stays").replace("wait for", "waits for") if is_done else text.format("would stay")
 
 
-def release(farewell: Farewell) -> None:
-    builtin.release(farewell)
+def release(node: NodeConfig, farewell: Farewell) -> None:
+    builtin.release(node, farewell)
     output.line(describe(farewell, is_done=True))
 
 

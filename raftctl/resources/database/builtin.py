@@ -83,8 +83,8 @@ def prepare(node: NodeConfig) -> None:
     _run_step("prepare", node, _CHANGE_S)
 
 
-def release(farewell: Farewell) -> None:
-    _run_step("release", None, _CHANGE_S, farewell.value)
+def release(node: NodeConfig, farewell: Farewell) -> None:
+    _run_step("release", node._replace(replication=None), _CHANGE_S, farewell.value)
 
 
 def read_password() -> bytes:

@@ -81,10 +81,17 @@ class ResidentAgent:
             self.is_usable = False
         *lines, self._received = (self._received + data).split(b"\n")
         for line in lines:
-            answer = codec.decode(AgentAnswer, json.loads(line), lenient=True)
+            try:
+                answer = codec.decode(AgentAnswer, json.loads(line), lenient=True)
+            except ValueError:
+                self._add_line(f"unexpected output: {line[:200]!r}")
+                self.kill()  # it may have garbled an answer
+                return
             if call := self.calls.pop(answer.number, None):
                 call.end(
-                    Outcome(not answer.has_failed, exit_text(answer.has_failed), shown_line(answer.line)),
+                    Outcome(
+                        not answer.has_failed, exit_text(int(answer.has_failed)), shown_line(answer.line)
+                    ),
                     answer,
                 )
 
