@@ -91,4 +91,26 @@ MUTANTS = (
         "    if False:",
         ("unit config/permissions",),
     ),
+    # --- a script with the name of the built-in agent
+    Mutant(
+        "edited_agent_is_replaced",
+        "postgres/layout.py",
+        "hashlib.sha256(agent).hexdigest() == _AGENT_SHA256",
+        "True",
+        ("unit postgres/layout",),
+    ),
+    Mutant(
+        "edited_steps_are_replaced",
+        "postgres/layout.py",
+        "has_usual_steps or not steps",
+        "True",
+        ("unit postgres/layout",),
+    ),
+    Mutant(
+        "script_accepts_a_cluster",
+        "config/loader.py",
+        "(replication.cluster or replication.network) and not is_builtin",
+        "False",
+        ("unit config/replication_key",),
+    ),
 )

@@ -903,8 +903,8 @@ MUTANTS = (
     Mutant(
         "copy_excuses_a_later_promotion",
         "failover/database/following.py",
-        "data.saved_for == primary.promotion",
-        "bool(data.saved_for)",
+        "primary.promotion in (data.saved_for, data.needless_for)",
+        "bool(data.saved_for) or primary.promotion == data.needless_for",
         ("unit failover/database/scheduler",),
     ),
     Mutant(
@@ -1524,5 +1524,41 @@ MUTANTS = (
         "has_failed and is_drained",
         "False",
         ("unit failover/follower_hook",),
+    ),
+    # --- P10: a save that makes no copy
+    Mutant(
+        "needless_save_excuses_a_later_promotion",
+        "failover/database/following.py",
+        "primary.promotion in (data.saved_for, data.needless_for)",
+        "primary.promotion == data.saved_for or bool(data.needless_for)",
+        ("unit failover/database/scheduler",),
+    ),
+    Mutant(
+        "needless_save_counts_as_a_copy",
+        "failover/database/following.py",
+        "step is FollowStep.REPLACE and data.needless_for == promotion",
+        "False",
+        ("unit failover/database/scheduler",),
+    ),
+    Mutant(
+        "needless_save_outlasts_its_follow",
+        "failover/database/following.py",
+        'is_diverged=False, saved_for="", needless_for="", is_copying=False',
+        'is_diverged=False, saved_for="", is_copying=False',
+        ("unit failover/database/scheduler",),
+    ),
+    Mutant(
+        "needless_save_is_listed_as_a_copy",
+        "failover/database/scheduler.py",
+        "run.verb is Verb.SAVE and line == NOTHING_SAVED",
+        "False",
+        ("unit failover/database/scheduler",),
+    ),
+    Mutant(
+        "one_accepted_loss_accepts_all",
+        "failover/database/findings.py",
+        "if name not in accepted",
+        "if not accepted",
+        ("unit cli/install/database_setup",),
     ),
 )

@@ -89,4 +89,19 @@ MUTANTS = (
         "if False",
         ("unit observe/doctor_rules",),
     ),
+    # --- the findings of a built-in agent
+    Mutant(
+        "findings_are_no_problems",
+        "observe/databases.py",
+        "for finding in database.findings:",
+        "for finding in ():",
+        ("unit observe/databases",),
+    ),
+    Mutant(
+        "drill_passes_an_unusable_database",
+        "observe/drill.py",
+        "problem.code is ProblemCode.DATABASE_UNUSABLE and problem.host == name",
+        "False",
+        ("unit observe/databases",),
+    ),
 )

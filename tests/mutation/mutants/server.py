@@ -415,4 +415,19 @@ MUTANTS = (
         "",
         ("unit net/edge_cases",),
     ),
+    # --- P10: who accepts the loss of what a replica cannot carry
+    Mutant(
+        "loss_blocks_a_restart",
+        "server/admin.py",
+        "is_optional=not request.for_restart",
+        "is_optional=True",
+        ("unit server/admin",),
+    ),
+    Mutant(
+        "every_drain_accepts_a_loss",
+        "server/admin.py",
+        "is_optional=not is_unconditional",
+        "is_optional=False",
+        ("unit server/admin",),
+    ),
 )

@@ -93,6 +93,7 @@ class FakeProcess:
         self.timeout_ns = timeout_ns
         self.argv = script
         self.script = script[0]
+        self.environment = environment
         self.input = document
         if FakeProcess.spawn_fails:
             self._loop.after(0, lambda: self._on_end(Outcome(False, "cannot start", was_spawned=False)))

@@ -9,6 +9,7 @@ from raftctl.cluster.leadership.maintenance import encode_pause_request
 from raftctl.cluster.leadership.switchover import encode_transfer
 from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.database.findings import DatabaseFinding
 from raftctl.failover.database.rules import (
     EMPTY,
     UNKNOWN,
@@ -44,6 +45,8 @@ class Server:
         self.was_emergency_primary = False
         self.is_linked = True  # replication reaches it
         self.is_polled = True
+        self.is_replaying = False
+        self.findings: tuple[DatabaseFinding, ...] = ()
         self.has_failed = False
         self.culprit = "replication"  # the resource that has failed
         self.saved: list[list[int]] = []
@@ -145,6 +148,8 @@ class Server:
                 self._is_final,
                 self.follows,
                 self.was_emergency_primary,
+                is_replaying=self.is_replaying,
+                findings=self.findings,
             )
             self.node.replica.receive_database(self.site.world.instant, report)
             self.node.tick()
@@ -233,8 +238,9 @@ class Site:
         self.until(lambda: token in node.replies)
         return node.replies[token]
 
-    def transfer(self, to: Server | None = None) -> NodeResponse:
-        return self.call(RequestKind.TRANSFER, encode_transfer(to.node.instance if to else "", "root"))
+    def transfer(self, to: Server | None = None, **options: bool) -> NodeResponse:
+        body = encode_transfer(to.node.instance if to else "", "root", **options)
+        return self.call(RequestKind.TRANSFER, body)
 
     def offer(self, server: Server) -> str:
         servers = server.node.published.replication.servers

@@ -101,7 +101,10 @@ NETWORK_MISTAKES = (
     Mistake("vip", "another unused address", [VIP, f"{namespaces.SUBNET}15"], REPORTED, "vip_differs"),
 )
 # Key → why it has no row.
-NO_WRONG_VALUE = {"logLevel": "the schema accepts only the four levels, and each of them works"}
+NO_WRONG_VALUE = {
+    "logLevel": "the schema accepts only the four levels, and each of them works",
+    "acceptLoss": "the schema accepts only the two losses, and one that is left out stays a problem",
+}
 
 
 def test_every_key_that_a_reload_applies_has_a_row():

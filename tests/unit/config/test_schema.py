@@ -24,6 +24,7 @@ SAMPLES = {
     "watchdog": True,
     "alert": "./alert.sh",
     "replication": "./agent.sh",
+    "acceptLoss": "unlogged tables",
     "vip": "10.0.0.50",
 }
 

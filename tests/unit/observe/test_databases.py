@@ -8,7 +8,9 @@ import pytest
 from support.samples.facts import address, cluster_facts, node_status, report, row
 
 from raftctl.cli.cluster.status import describe
+from raftctl.failover.database.findings import DatabaseFinding, FindingKind
 from raftctl.failover.database.rules import (
+    AgentKind,
     DatabaseActivity,
     DatabaseReport,
     DatabaseRole,
@@ -21,7 +23,7 @@ from raftctl.failover.database.rules import (
 )
 from raftctl.failover.notify.alerts import DELAYED_NS, PROMPT_NS, RESTART_NS
 from raftctl.kv.takeover_record import Pause
-from raftctl.observe import databases, metrics, page
+from raftctl.observe import databases, drill, metrics, page
 from raftctl.observe.alerts import to_observation
 from raftctl.observe.diagnosis import diagnose
 from raftctl.observe.problems import ProblemCode
@@ -34,6 +36,7 @@ from raftctl.observe.report import (
 )
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.util import codec
+from raftctl.util.errors import RaftctlError
 
 PRIMARY = DatabaseRow(DatabaseRole.PRIMARY, "a", 9, 0, 0)
 FIT = DatabaseRow(DatabaseRole.REPLICA, "a", 9, 0, 0, can_take_over=True)
@@ -199,3 +202,56 @@ def test_the_text_the_page_and_the_metrics_show_role_lag_and_copy():
 def test_the_loss_is_never_understated(database, loss):
     summary = ReplicationSummary(address("h1"), has_had_primary=True)
     assert loss in databases.describe_loss("h2", database, [row("h1")], summary)
+
+
+# --- the findings of a built-in agent
+
+FINDING_CODES = {
+    FindingKind.UNLOGGED: "database_not_replicated",
+    FindingKind.LOGICAL_SLOTS: "database_not_replicated",
+    FindingKind.TABLESPACES: "database_not_replicated",
+    FindingKind.IDLE_SLOTS: "database_not_replicated",
+    FindingKind.SETTINGS: "database_differs",
+    FindingKind.UNUSABLE: "database_unusable",
+    FindingKind.UNHEARD: "database_unusable",
+}
+
+
+def finding(database, kind):
+    return database._replace(findings=(DatabaseFinding(kind, ("one", "{two}"), has_more=True),))
+
+
+@pytest.mark.parametrize("kind", [kind for kind in FindingKind if kind is not FindingKind.UNPREPARED])
+def test_a_finding_is_a_problem_that_names_its_host_and_what_was_found(kind):
+    ((code, problem),) = problems(PRIMARY, finding(FIT, kind)).items()
+    assert (code, problem.host, problem.critical) == (FINDING_CODES[kind], "h2", False)
+    assert "one, {two} and more" in problem.problem and problem.hint
+
+
+def test_a_setting_that_differs_names_both_hosts():
+    primary = server("h1", PRIMARY)._replace(instance="h1")
+    (problem,) = status_of(primary, server("h2", finding(FIT, FindingKind.SETTINGS))).problems
+    assert "h1" in problem.problem and "h2" in problem.problem
+
+
+def test_an_unprepared_database_is_one_problem_that_names_apply():
+    unprepared = DOWN._replace(findings=(DatabaseFinding(FindingKind.UNPREPARED),))
+    ((code, problem),) = problems(PRIMARY, unprepared).items()
+    assert code == "database_unusable" and problem.hint.endswith("raftctl apply")
+
+
+@pytest.mark.parametrize("agent", AgentKind)
+def test_a_row_has_the_findings_and_says_if_the_agent_is_custom(agent):
+    found = (DatabaseFinding(FindingKind.UNLOGGED, ("app.cache",)),)
+    held = UNWATCHED._replace(report=UNWATCHED.report._replace(agent=agent, findings=found))
+    database = databases.to_row(held, 0.0, with_output=False)
+    assert database.findings == found
+    assert ("custom agent" in databases.describe(database)) == (agent is AgentKind.CUSTOM)
+
+
+def test_a_drill_fails_if_a_database_cannot_be_used_on_the_host_under_test():
+    status = status_of(server("h1", finding(PRIMARY, FindingKind.UNUSABLE)), server("h2", FIT))
+    with pytest.raises(RaftctlError, match="accepts no connection"):
+        drill.check_run(status, status, address("h1"), has_lasted=False)
+    status = status_of(server("h1", PRIMARY), server("h2", finding(FIT, FindingKind.UNUSABLE)))
+    assert drill.check_run(status, status, address("h1"), has_lasted=False)

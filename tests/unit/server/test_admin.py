@@ -166,6 +166,31 @@ def test_forced_drain_succeeds_without_a_successor(tmp_path):
     assert node.drain.is_on and len(node.calls) == 1
 
 
+@pytest.mark.parametrize(
+    ("action", "fields", "is_optional"),
+    [
+        ("transfer", {}, True),
+        ("transfer", {"forRestart": True}, False),
+        ("drain", {}, True),
+        ("drain", {"force": True}, False),
+    ],
+)
+def test_p10_only_a_restart_and_a_forced_drain_accept_the_loss_of_a_database(
+    tmp_path, action, fields, is_optional
+):
+    node = Node(tmp_path)
+    node.request(action, **fields)
+    body = encode_transfer("", "root@h1", drains=action == "drain", is_optional=is_optional)
+    assert node.submitted[0] == (RequestKind.TRANSFER, body)
+
+
+def test_p10_a_drain_that_would_lose_data_is_undone_and_does_not_advise_force(tmp_path):
+    node = Node(tmp_path, transfer=refuse(Refusal(RefusalReason.DATABASE_LOSS, "the hint", "the loss")))
+    assert node.reason("drain") == ("refused", "database_loss")
+    assert "--force" not in node.refusal("drain")[1]
+    assert not DrainMarker(str(tmp_path)).is_on and node.calls == []
+
+
 def test_drain_while_paused_is_saved_without_a_transfer(tmp_path):
     node = Node(tmp_path)
     node.latest.pause = Pause(9, True)

@@ -279,6 +279,7 @@ RELOADED = {
     "services": ("db.service",),
     "exclusive_disks": ("srv.mount",),
     "same": ("/etc/nginx",),
+    "accepted_losses": ("unlogged tables",),
     "virtual_addresses": (VirtualAddress("10.0.0.50", 32),),
     "events": (("leader", Script(ARGV, 1)),),
     "follower_omits_required": True,

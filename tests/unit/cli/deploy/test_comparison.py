@@ -86,6 +86,21 @@ def test_a_rollback_does_not_take_replication_from_a_daemon_that_has_run_with_it
     assert not compare(host._replace(pending=RESTART), ROLLBACK, SETTINGS._replace(edit=RESTART)).restarts
 
 
+@pytest.mark.parametrize("is_active", [False, True])
+def test_every_server_releases_the_database_of_a_builtin_agent_and_needs_overwrite(is_active):
+    installed = config(replication=DATABASE._replace(is_builtin=True))
+    host = HOST._replace(installed=installed, is_active=is_active)
+    assert compare(host, WANTED, SETTINGS) == UNCHANGED._replace(drops_database=True, releases_database=True)
+    assert compare(host, WANTED, SETTINGS._replace(loaded=installed)) == UNCHANGED
+    assert compare(host, WANTED, SETTINGS._replace(loaded=config(priority=0))) == UNCHANGED
+
+
+def test_a_rollback_may_remove_a_builtin_agent():
+    host = HOST._replace(installed=config(replication=DATABASE._replace(is_builtin=True)))
+    change = compare(host, ROLLBACK, SETTINGS._replace(edit=RESTART))
+    assert (change.restarts, change.releases_database, change.drops_database) == (True, True, False)
+
+
 def test_an_outdated_directory_names_what_it_would_undo_and_whose_that_is():
     def parts(operator, **keys):
         return DeployedParts(operator, digest_parts({}, keys, "secret"))

@@ -202,6 +202,13 @@ def test_the_standbys_are_to_be_drained_before_replication_is_dropped():
     assert "read-only" in line and "drain" in line
 
 
+def test_the_primary_stops_waiting_for_its_replicas_before_they_are_released():
+    change = RESTART._replace(releases_database=True)
+    steps = ["DETACH h2", "RESTART h1", "RESTART h3", "RESTART h2 moves"]
+    assert between(deploy(change)) == steps
+    assert roll_back(change=change) == steps
+
+
 def test_a_vip_is_refused_only_if_every_server_is_known_to_be_unable_to_hold_it():
     unable = HostChange(vip_problem="not in a local subnet")
     plan.check_vips({"h1": unable, "h2": HostChange()}, ["h1", "h2"])

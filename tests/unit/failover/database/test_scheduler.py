@@ -7,7 +7,7 @@ from support.in_memory.controller import Host
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.database.following import LocalData
+from raftctl.failover.database.following import NOTHING_SAVED, LocalData
 from raftctl.failover.database.rules import DatabaseActivity, DataSample, PrimaryRecord, ReplicationView
 from raftctl.failover.database.scheduler import VerbControl, VerbScheduler
 from raftctl.failover.model import (
@@ -377,6 +377,50 @@ def test_p10_other_data_under_the_same_promotion_is_saved_even_if_the_database_t
     assert database.wait(10) == [], "the record may not have that history yet"
     assert database.wait(1) == ["save"]
     assert Database("replica unknown", database.disk, SERVING).take() == ["save"]
+
+
+def spared():
+    """Return a database past the fork whose `save` has made no copy, and whose `follow` is running."""
+    database = Database("replica old 101", LocalData("p1"), SERVING)
+    assert database.take() == ["save"]
+    database.end(NOTHING_SAVED)
+    assert database.take() == ["follow discard"]
+    return database
+
+
+def test_a_save_that_makes_no_copy_allows_a_discard_and_reports_nothing():
+    database = spared()
+    assert database.report.saved == ()
+    assert Database("replica old 101", database.disk, SERVING).take() == ["follow discard"]
+    database.line = "replica new 200"
+    database.end()
+    assert (database.wait(60), database.disk) == ([], LocalData("p2"))
+
+
+@pytest.mark.parametrize("line", ["replica old 101", "replica old 100", "replica unknown", ""])
+def test_p10_a_save_that_makes_no_copy_excuses_no_later_promotion(line):
+    later = SERVING._replace(primary=PRIMARY._replace(promotion="p4"))
+    database = spared()
+    assert Database(line, database.disk, later).take() == ["save"]
+    database.line = line
+    assert database.do("on_view", later) == ["terminate"]
+    database.end(error="signal 15")
+    assert database.take() == ["save"]
+
+
+def test_p10_a_save_that_fails_allows_no_discard_whatever_it_prints():
+    database = Database("replica old 101", LocalData("p1"), SERVING)
+    database.end(NOTHING_SAVED, "status 1")
+    assert database.take() + database.wait(1) == ["save", "save"]
+
+
+def test_p10_a_save_that_makes_no_copy_does_not_cover_later_writes():
+    database = spared()
+    database.line = "primary own 102"
+    database.end(error="status 1")
+    database.line = "replica own 102"
+    database.end()
+    assert database.take() + database.wait(1) == ["demote", "save"]
 
 
 def test_follow_is_repeated_after_a_restart_and_while_the_replica_lags():

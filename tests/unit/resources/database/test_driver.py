@@ -11,8 +11,11 @@ from support.fakes.hook_processes import LOG, OK, FakeLoop, FakeProcess, node, r
 from raftctl import ipc
 from raftctl.config import locate
 from raftctl.config.schema import Replication
-from raftctl.failover.database.following import LocalData
+from raftctl.failover.database.agent_protocol import AgentAnswer
+from raftctl.failover.database.findings import DatabaseFinding, FindingKind
+from raftctl.failover.database.following import NOTHING_SAVED, LocalData
 from raftctl.failover.database.rules import (
+    AgentKind,
     DatabaseReport,
     DatabaseRole,
     DataSample,
@@ -22,7 +25,7 @@ from raftctl.failover.database.rules import (
 from raftctl.failover.model import Emergency, Script
 from raftctl.resources import emergency
 from raftctl.resources.context import NodeContext
-from raftctl.resources.database import local_data
+from raftctl.resources.database import builtin, driver, local_data
 from raftctl.resources.process import HookRunner
 from raftctl.resources.settings import configured_resources
 from raftctl.supervisor.host import Host
@@ -125,3 +128,41 @@ def test_polls_that_survive_sigkill_count_as_failures_and_do_not_pile_up(start):
     assert len(running()) == 8 and all(each.why for each in running())
     report = context.reports.current(DatabaseReport)
     assert report.position.role is DatabaseRole.DOWN and "timed out" in report.error
+
+
+def test_a_save_is_told_the_primary_and_may_make_no_copy(start):
+    context = start()
+    assert answer(context, "replica unknown") == [("save",)]
+    assert running()[0].environment["RAFTCTL_SOURCE"] == "fd00::2"
+    answer(context, NOTHING_SAVED)
+    assert answer(context, "replica unknown") == [("follow", "fd00::2")]
+    assert running()[0].environment["RAFTCTL_DISCARD"] == "1"
+    assert context.reports.current(DatabaseReport).saved == ()
+
+
+@pytest.mark.parametrize(
+    ("path", "kind"), [("/agent", AgentKind.OTHER), ("/etc/raftctl/postgres-agent", AgentKind.CUSTOM)]
+)
+def test_only_a_script_with_the_name_of_the_builtin_agent_is_called_custom(start, path, kind):
+    context = start(replication=Replication(Script((path,), 30 * SECOND)))
+    assert context.reports.current(DatabaseReport).agent is kind
+    assert [each.argv for each in running()] == [(path, "position")]
+
+
+def test_a_builtin_agent_is_polled_in_its_process_and_copies_in_another(start, monkeypatch):
+    calls = []
+
+    def resident(find_agent, call, on_answer, *arguments):
+        calls.append((call, on_answer))
+        return FakeProcess(*arguments)
+
+    monkeypatch.setattr(driver, "ResidentCall", resident)
+    context = start(replication=Replication(Script(("/etc/postgres-agent",), SECOND), is_builtin=True))
+    call, on_answer = calls[0]
+    found = (DatabaseFinding(FindingKind.SETTINGS, ("work_mem",)),)
+    on_answer(AgentAnswer(call.number, is_replaying=True, findings=found))
+    answer(context, "replica unknown")
+    report = context.reports.current(DatabaseReport)
+    assert (report.agent, report.is_replaying, report.findings) == (AgentKind.BUILTIN, True, found)
+    assert [each.argv for each in running()] == [(*builtin.command(), "save")]
+    assert [call.verb for call, _ in calls] == ["position"]
