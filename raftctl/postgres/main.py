@@ -1,11 +1,13 @@
 """`raftctl postgres-agent VERB`, which the daemon and the install commands run as root.
 
 Besides the five verbs, `serve` answers `position`, `promote` and `demote` for as long as the supervisor
-runs, and `examine`, `prepare`, `release` and `password` are the steps of `setup.py`.
+runs, and `examine`, `prepare`, `release` and `password` are the steps of `setup.py`. `undo [primary]` is for
+an operator whose raftctl is gone.
 """
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import signal
@@ -128,6 +130,21 @@ def _is_released() -> bool:
     return not os.path.exists(layout.START_SCRIPT)
 
 
+def _lock_service(mode: int) -> None:
+    """Hold the lock that shows a serving agent, until this process exits. Raises `BlockingIOError`."""
+    fcntl.flock(os.open(f"{layout.LOCK}.serving", os.O_RDWR | os.O_CREAT, 0o600), mode | fcntl.LOCK_NB)
+
+
+def _undo(*, is_primary: bool) -> str:
+    if not layout.read_site():
+        raise RaftctlError("PostgreSQL is not prepared for replication here")
+    try:
+        _lock_service(fcntl.LOCK_EX)
+    except BlockingIOError:
+        raise RaftctlError('raftctl manages the database; remove "replication", and deploy') from None
+    return setup.HostSetup(AgentSite(service="raftctl")).undo(is_primary=is_primary)
+
+
 def _refuse(call: AgentCall) -> None:
     if call.verb == "demote" and _is_released():
         _send(AgentAnswer(call.number))
@@ -148,9 +165,10 @@ def _serve() -> None:
     else:
         return
     try:
+        _lock_service(fcntl.LOCK_SH)
         setup.update_start_script()
     except OSError as error:
-        print(f"cannot update {layout.START_SCRIPT}: {reason(error)}", file=sys.stderr, flush=True)
+        print(f"cannot update the host: {_explain(error)}", file=sys.stderr, flush=True)
 
     def read_while_current() -> Iterator[AgentCall]:
         yield first
@@ -186,8 +204,11 @@ def _run_setup(step: str, site: AgentSite, farewell: str = "") -> object:
 def main(arguments: list[str]) -> int:
     """Return the exit status, or raise `RaftctlError`."""
     verb, *rest = arguments or [""]
-    if verb not in (*_VERBS, *_SETUP_STEPS, "serve") or (verb in _VERBS and len(rest) != (verb == "follow")):
-        raise UsageError(f"usage: raftctl {layout.AGENT} position | promote | demote | save | follow HOST")
+    is_valid = len(rest) == (verb == "follow") if verb in _VERBS else verb in (*_SETUP_STEPS, "serve")
+    if not (is_valid or arguments in (["undo"], ["undo", "primary"])):
+        raise UsageError(
+            f"usage: raftctl {layout.AGENT} position | promote | demote | save | follow HOST | undo [primary]"
+        )
     if os.geteuid():
         raise RaftctlError(f"{layout.AGENT} must be started by root")
     os.chdir("/")
@@ -201,6 +222,8 @@ def main(arguments: list[str]) -> int:
         elif verb == "serve":
             _serve()
             os._exit(DONE)  # a verb must not outlive its supervisor
+        elif verb == "undo":
+            print(_undo(is_primary=bool(rest)))
         elif cluster := layout.read_site():
             print(_start_agent(cluster).run(verb, *rest))
         elif verb != "demote" or not _is_released():

@@ -182,6 +182,8 @@ class HostSetup:
         else:
             with as_postgres():
                 _write(self._origin, "" if plan.is_writable else _STALE if self._is_stale else _STANDBY)
+                if plan.is_writable:  # a former replica may still name its source
+                    self._server.query("alter system set primary_conninfo = ''")
             try:
                 self._install()
                 self._restart(is_in_use=plan.is_writable and plan.size > 0)
@@ -267,6 +269,19 @@ class HostSetup:
             remove(path)
         programs.run("sync", "--file-system", "/etc")
         return _systemctl("try-reload-or-restart", cluster.unit)
+
+    def undo(self, *, is_primary: bool) -> str:
+        """Release the database on the operator's word, and return the outcome."""
+        with as_postgres():
+            state = self._server.await_state(0)
+            sql = "select sender_host from pg_stat_wal_receiver where status = 'streaming'"
+            for (host,) in self._server.query(sql) if state and is_primary else ():
+                raise RaftctlError(f"this is a replica of {host}; run this command there")
+        if is_primary or (state and state.is_primary):
+            self.release(Farewell.KEEP)
+            return "PostgreSQL is writable, and no longer replicates"
+        self.release(Farewell.STOP)
+        return "PostgreSQL keeps its data, but stays stopped here, because this copy gets no more writes"
 
     def _uninstall(self, *, keeps_listening: bool) -> None:
         with as_postgres():

@@ -66,12 +66,16 @@ def has_followed(node: NodeConfig) -> bool:
     return bool(data.follows or data.saved_for or data.is_diverged)
 
 
+def is_prepared_by(service: str) -> bool:
+    cluster = layout.read_site()
+    return bool(cluster and f"\nBefore={service}.service\n" in layout.read_text(cluster.drop_in))
+
+
 def is_abandoned(node: NodeConfig) -> bool:
     """Return True if this service has prepared the database for a key that it has lost again, unused."""
-    cluster = None if node.replication or not node.priority else layout.read_site()
-    if cluster is None or layout.read_bytes(layout.RECIPE_AGENT) or has_followed(node):
+    if node.replication or not node.priority or not is_prepared_by(node.service_name):
         return False
-    return f"\nBefore={node.service_name}.service\n" in layout.read_text(cluster.drop_in)
+    return not (layout.read_bytes(layout.RECIPE_AGENT) or has_followed(node))
 
 
 def is_running_builtin(status: StatusReply) -> bool:

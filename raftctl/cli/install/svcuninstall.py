@@ -9,6 +9,7 @@ import shlex
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.install import (
+    database_setup,
     dropin_files,
     extras,
     first_install,
@@ -91,6 +92,8 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
         _uninstall(host, name)
         for path in _find_data(text):
             first_install.forget(path)
+        if not host.for_user and database_setup.is_prepared_by(name.removesuffix(".service")):
+            output.report("PostgreSQL stays read-only; to end that, see: raftctl help uninstall")
     if host.share and not read_units(host.units):
         extras.remove(host, host.share)
     output.report(
