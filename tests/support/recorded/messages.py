@@ -21,7 +21,7 @@ from raftctl.cluster.leader_changes import (
 )
 from raftctl.cluster.leadership import departure
 from raftctl.cluster.leadership.maintenance import encode_pause_request
-from raftctl.cluster.leadership.switchover import encode_transfer
+from raftctl.cluster.leadership.switchover import _TransferBody, encode_transfer
 from raftctl.cluster.members import membership
 from raftctl.cluster.networks import Network
 from raftctl.cluster.peers.admission import PeerRefusalCode, read_cluster_id
@@ -368,7 +368,12 @@ _MESSAGES_1_0 = {
     },
     "forward/propose": _forward(RequestKind.PROPOSE, encode_put(b"key", b"value", 7)),
     "forward/read": _forward(RequestKind.READ, b"key"),
-    "forward/transfer": _forward(RequestKind.TRANSFER, encode_transfer("two", "alice", drains=True)),
+    "forward/transfer": _request(
+        RequestKind.TRANSFER,
+        _TransferBody("two", "alice", drains=True),
+        lambda body: encode_transfer(body.to, body.by, drains=body.drains, is_optional=body.is_optional),
+        lambda body: decode_record(_TransferBody, body),
+    ),
     "forward/remove": _request(
         RequestKind.REMOVE,
         membership.Removal(address=PEER_ADDRESS, forced=True),
