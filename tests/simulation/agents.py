@@ -21,21 +21,28 @@ if TYPE_CHECKING:
 _SLOW_MS = (300, 1500, 7000)
 
 
+def _find_source(database: Database, address: str) -> tuple[Database, Network]:
+    name = address.removesuffix(SECOND_SUFFIX)
+    source = next(host for host in database.world.hosts if host.name == name).database
+    return source, Network.FIRST if name == address else Network.SECOND
+
+
 def choose_verb(database: Database, argv: Sequence[str], environment: Mapping[str, str]) -> Steps:
     """Return the steps of the verb in the agent's arguments."""
     promotion = environment["RAFTCTL_PROMOTION"]
     database.world.replication.spring(argv[1], database)
     if argv[1] == "follow":
-        name = argv[2].removesuffix(SECOND_SUFFIX)
-        source = next(host for host in database.world.hosts if host.name == name).database
-        network = Network.FIRST if name == argv[2] else Network.SECOND
+        source, network = _find_source(database, argv[2])
         return database.follow(source, network, promotion, may_discard=bool(environment["RAFTCTL_DISCARD"]))
+    if argv[1] == "save":
+        return database.save(*_find_source(database, environment["RAFTCTL_SOURCE"]))
     if argv[1] == "promote":
         database.world.applications.check_start(database.host)
         return database.promote(promotion)
     if argv[1] == "demote":
         return database.demote(is_planned=bool(environment["RAFTCTL_PLANNED"]))
-    return {"position": database.position, "save": database.save}[argv[1]]()
+    assert argv[1] == "position"
+    return database.position()
 
 
 class AgentProcess:

@@ -1,4 +1,4 @@
-"""A replicating database and its agent, in two kinds that follow the recipes for Redis and PostgreSQL (P10).
+"""A replicating database and its agent, in two kinds that follow the agents for Redis and PostgreSQL (P10).
 
 A database runs on its own, whatever becomes of raftctl. A verb is a generator that yields the time until its
 next step, so that it can be interrupted between any two. `ledger.py` checks what happens to the data.
@@ -10,6 +10,7 @@ from collections.abc import Generator
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftctl.cluster.networks import Network
+from raftctl.failover.database.following import NOTHING_SAVED
 from raftctl.util.quantities import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
@@ -165,6 +166,10 @@ class Database:
 
     # --- data
 
+    def commits(self) -> bool:
+        """Return False if the client's next transaction only moves the position."""
+        return True
+
     def append(self, *, is_write: bool) -> Entry:
         entry = self.ledger.new_entry(self.history, is_write=is_write)
         self.log += (entry,)
@@ -238,7 +243,7 @@ class Database:
     def demote(self, *, is_planned: bool) -> Steps:
         raise NotImplementedError
 
-    def save(self) -> Steps:
+    def save(self, source: Database, network: Network) -> Steps:
         raise NotImplementedError
 
     def follow(self, source: Database, network: Network, promotion: str, *, may_discard: bool) -> Steps:
@@ -372,7 +377,7 @@ class RedisLike(Database):
         self.sync()
         return self.rng.choice((line, ""))
 
-    def save(self) -> Steps:
+    def save(self, source: Database, network: Network) -> Steps:
         yield from self._connect()
         self._detach()
         self._require_room()
@@ -413,6 +418,8 @@ class PostgresLike(Database):
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._is_stopping = False  # it refuses connections, but still feeds its replicas
+        self._commit_rng = host.rng.child("commits")
+        self._commit_share = self.world.rng.child("commits").choice(self.world.profile.commit_shares)
 
     @property
     def has_position(self) -> bool:
@@ -434,6 +441,9 @@ class PostgresLike(Database):
     def _exit(self, down_ns: int | None) -> None:
         self._is_stopping = False
         super()._exit(down_ns)
+
+    def commits(self) -> bool:
+        return self._commit_rng.chance(self._commit_share)
 
     def append(self, *, is_write: bool) -> Entry:
         entry = super().append(is_write=is_write)
@@ -495,14 +505,30 @@ class PostgresLike(Database):
         while not self.pid:
             yield _NAP_NS
 
-    def save(self) -> Steps:
+    def save(self, source: Database, network: Network) -> Steps:
+        if self._has_no_own_writes(source, network):
+            self.ledger.note_needless_copy(self)
+            yield self._work(10, 200)
+            return NOTHING_SAVED
         self._require_room()
         yield from self._while_stopped(self._work(50, 50, 3000))
-        path = self._keep(self.log)
-        yield from self._await_start()
-        return path
+        return self._keep(self.log)
+
+    def _has_no_own_writes(self, source: Database, network: Network) -> bool:
+        """Return True if both logs have the same origin, and this one has no write past their fork."""
+        if (
+            self.is_primary
+            or self._is_stopping
+            or not (source.is_primary and self.can_reach(source, network))
+        ):
+            return False
+        fork = sum(own is other for own, other in zip(self.log, source.log))
+        return fork > 0 and not any(each.is_write for each in self.log[fork:])
 
     def follow(self, source: Database, network: Network, promotion: str, *, may_discard: bool) -> Steps:
+        if not self.pid:
+            yield self._work(200)
+            self.start()
         yield from self._connect()
         if not (self.can_reach(source, network) and source.is_primary):
             yield self._work(10, 4000)

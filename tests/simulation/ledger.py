@@ -111,7 +111,9 @@ class Ledger:
         self._written_ns[entry] = _LONG_AGO_NS
 
     def write(self, database: Database) -> None:
-        entry = database.append(is_write=True)
+        entry = database.append(is_write=database.commits())
+        if not entry.is_write:
+            return
         self._written_ns[entry] = self._served_ns
         if self._is_current(database) or (self.tenure is None and not database.host.emergency.resources):
             self.live.append(entry)
@@ -305,10 +307,19 @@ class Ledger:
 
     # --- copies
 
-    def note_copy(self, database: Database, log: Log) -> int:
-        """Note a saved copy, and return its number."""
+    def _check_save(self, database: Database) -> None:
         if self._world.profile.is_orderly and not self._was_cut_short:
             self._world.fail("P10: a copy without a fault", database.host.name)
+
+    def note_needless_copy(self, database: Database) -> None:
+        """Note that `save` has made no copy. That excuses no later discard."""
+        self._check_save(database)
+        self.count("a save that needs no copy")
+        self._world.announce(database.host.name, "the database has nothing to save")
+
+    def note_copy(self, database: Database, log: Log) -> int:
+        """Note a saved copy, and return its number."""
+        self._check_save(database)
         self._saved.update(log)
         self._last_copy[database] = log
         self._copies += 1

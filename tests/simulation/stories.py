@@ -83,6 +83,7 @@ _PROFILE = Profile(
     max_lag_ms=schema.MAX_LAG_NS // MS,
     seeded=(0,),
     write_shares=(1.0,),
+    commit_shares=(1.0,),
 )
 
 

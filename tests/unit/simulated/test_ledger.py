@@ -106,6 +106,7 @@ def test_p10_the_profiles_exercise_each_rule():
         "a failover with a loss",
         "a restart in place",
         "a discard of saved writes",
+        "a save that needs no copy",
         "a demotion by the keeper",
         "a loss that an operator has accepted",
         "an emergency start",
