@@ -149,6 +149,8 @@ class PgDirectory:
         if self._server.has_data:
             remove(self._old)
             self._rename(self._data, self._old)
+        elif os.path.exists(self._data):
+            os.rmdir(self._data)  # or the copy would be moved into it
         texts = (read_text(f"{each}/{AUTO_CONF}") for each in (new, self._old))
         source = f"primary_conninfo = '{conninfo}'\nprimary_slot_name = ''"
         write_atomic(f"{new}/{AUTO_CONF}", os.fsencode(rules.merge_settings(*texts, source)))
@@ -165,7 +167,7 @@ class PgDirectory:
 
     @staticmethod
     def _rename(source: str, target: str) -> None:
-        os.rename(source, target)
+        shutil.move(source, target)  # overlayfs cannot rename a directory of its image
         sync_directory(os.path.dirname(target))
 
 

@@ -17,13 +17,14 @@ from typing import NamedTuple
 
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
 # The transaction records that leave nothing for a client to miss; see xact_identify in PostgreSQL.
-_HARMLESS_RECORD = re.compile(r"desc: (ABORT|ASSIGNMENT|INVALIDATION)\b")
+_HARMLESS_RECORD = re.compile(r"(ABORT|ASSIGNMENT|INVALIDATION)\b")
 # Besides these, PostgreSQL owns the directories that begin with "pg_".
 _DATABASE_FILES = frozenset(
     (
         *("base", "global", "PG_VERSION", "backup_label", "backup_label.old", "backup_manifest"),
         *("tablespace_map", "tablespace_map.old", "current_logfiles", "postmaster.opts", "postmaster.pid"),
         *("standby.signal", "recovery.signal", "promote", "logrotate"),
+        *("postgresql.auto.conf.new", "standby.signal.new"),  # left by an interrupted copy or rewind
     )
 )
 
@@ -36,7 +37,7 @@ class PgTimeline(NamedTuple):
         r"""Return the history. Hosts that were cloned from one image differ on the first timeline.
 
         >>> PgTimeline(2, b"1\t0/1500790\tno recovery target specified").name("h1")
-        '2-00e38a0e0f1c'
+        '2-f8b4b9c40344'
         """
         text = (self.lineage or hostname.encode()) + b"\n"
         return f"{self.number}-{hashlib.md5(text, usedforsecurity=False).hexdigest()[:12]}"
@@ -155,7 +156,7 @@ def is_write(record: str) -> bool:
     >>> is_write("rmgr: Transaction len: 34, desc: ABORT 2026"), is_write("desc: ABORT_PREPARED 7")
     (False, True)
     """
-    return not _HARMLESS_RECORD.search(record)
+    return not _HARMLESS_RECORD.match(record.partition("desc: ")[2])
 
 
 def is_host_file(name: str) -> bool:

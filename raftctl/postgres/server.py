@@ -136,8 +136,13 @@ class PgServer:
 
     def stop(self) -> None:
         """Stop a server that was started outside its unit."""
-        if self.find_postmaster():
+        if not self.find_postmaster():
+            return  # pg_ctl would signal any process that a stale file names
+        try:
             programs.run(f"{self.cluster.bin}/pg_ctl", "stop", "--silent", "--timeout=3600", "-D", self.data)
+        except RaftctlError:
+            if self.find_postmaster():
+                raise
 
     # --- connections
 
