@@ -205,7 +205,7 @@ def crashes(site):
         recover(site, may_lose=True, has_crashed=True)
     site.signal_database(site.replicas[0], "KILL")
     recover(site)
-    site.run(site.primary, f"kill -KILL {RAFTCTL_PIDS}")
+    site.run(site.primary, f"kill -KILL {RAFTCTL_PIDS}", None)  # a short-lived process may be gone
     recover(site, may_lose=True)
 
 
@@ -213,7 +213,7 @@ def crashes(site):
 def frozen(site):
     """The database of a frozen raftctl is demoted before another is promoted."""
     primary, replica = roles(site)
-    site.run(primary, f"kill -STOP {RAFTCTL_PIDS}")
+    site.run(primary, f"kill -STOP {RAFTCTL_PIDS}", None)
     site.wait("the promotion", lambda: site.is_primary(replica))
     expect(not site.is_primary(primary), "both databases are primaries")
     site.served_by(replica)
@@ -227,7 +227,7 @@ def stray(site):
     _, replica = roles(site)
     with no_interruption(site):
         database = site.database
-        site.run(replica, f"kill -STOP {RAFTCTL_PIDS}")
+        site.run(replica, f"kill -STOP {RAFTCTL_PIDS}", None)
         site.run(replica, f"{database.promote_by_hand} && {database.add(-1)}; kill -CONT {RAFTCTL_PIDS}")
         site.settle()
     expect(-1 in site.saved and -1 not in site.values(replica), "the stray write was not set aside")
