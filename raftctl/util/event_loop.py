@@ -158,6 +158,8 @@ class Loop:
     def _select_timeout(self) -> float | None:
         if self._signals:
             return 0
+        while self._timers and not self._timers[0][2].is_set:  # a canceled timer need not wake the loop
+            heapq.heappop(self._timers)
         if not self._timers:
             return None
         return max(0, self._timers[0][0] - self.now()) / 1e9

@@ -272,7 +272,8 @@ class Promotions:
     @property
     def loss_refusal(self) -> Refusal | None:
         """What a switchover would lose that no replica can have, and that the site has not accepted."""
-        loss = find_loss(self.fitness.report.findings) if self.is_serving else None
+        is_active = self.is_serving or self.fitness.context.is_paused
+        loss = find_loss(self.fitness.report.findings) if is_active else None
         return loss and Refusal(RefusalReason.DATABASE_LOSS, loss.hint, loss.describe())
 
     def explain(self, to: Instance | None) -> Refusal | None:

@@ -222,13 +222,17 @@ class DatabaseDriver(Driver):
         config = self._context.config
         is_controlled = self.scheduler.phase is not DatabasePhase.STANDBY
         agent = not_none(self._call).resource.start if is_controlled else not_none(config.replication).agent
-        script, environment, document = prepare_verb(config, not_none(agent), self._lease.facts, run)
         make: Callable[..., HookProcess] = HookRunner.process_type
         if run.verb not in (Verb.SAVE, Verb.FOLLOW) and builtin.is_builtin(config, not_none(agent)):
             number = next(self._numbers)
             site = builtin.describe_site(config)
             call = AgentCall(number, run.verb.value, run.promotion, run.is_planned, self.scheduler.poll, site)
             make = functools.partial(ResidentCall, self._find_agent, call, self._answered)
+            script = Script((layout.AGENT,), _TIMEOUTS_NS.get(run.verb, not_none(agent).timeout_ns))
+            environment: dict[str, str] = {}
+            document: HookInput | str = ""
+        else:
+            script, environment, document = prepare_verb(config, not_none(agent), self._lease.facts, run)
         if run.verb is Verb.POSITION:
             self._start_poll(make, script, environment, document)
             return
@@ -288,7 +292,7 @@ class DatabaseDriver(Driver):
         make: Callable[..., HookProcess],
         script: Script,
         environment: dict[str, str],
-        document: HookInput,
+        document: HookInput | str,
     ) -> None:
         def spawned(group: Group) -> None:
             self._context.groups.register(Verb.POSITION.value, group.number)

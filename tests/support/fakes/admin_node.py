@@ -38,6 +38,7 @@ class Node:
         self.notes = []
         self.notified = []
         self.resources = Report()
+        self.config = SimpleNamespace(replication=None, service_name="raftctl")
         self.latest = SimpleNamespace(
             view=SimpleNamespace(role=role, configuration=MEMBERS, removed=ORIGIN),
             leader_address="tcp://h1:1",

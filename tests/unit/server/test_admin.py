@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pathlib
 from types import SimpleNamespace
 
 import pytest
@@ -26,6 +27,7 @@ from raftctl.kv.takeover_record import Pause, decode
 from raftctl.net.dialing import DialFailure
 from raftctl.net.probe import ProbeResult
 from raftctl.net.protocol import CommandError
+from raftctl.postgres import layout
 from raftctl.raft.configuration import configuration
 from raftctl.raft.inputs import FOLLOWER
 from raftctl.server.admin import ClusterJoiner
@@ -189,6 +191,31 @@ def test_p10_a_drain_that_would_lose_data_is_undone_and_does_not_advise_force(tm
     assert node.reason("drain") == ("refused", "database_loss")
     assert "--force" not in node.refusal("drain")[1]
     assert not DrainMarker(str(tmp_path)).is_on and node.calls == []
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_p10_neither_force_nor_a_pause_lets_a_drain_lose_data(tmp_path, is_paused):
+    node = Node(tmp_path)
+    node.latest.pause = Pause(9, is_paused)
+    node.latest.replication = object()
+    promotions = SimpleNamespace(loss_refusal=Refusal(RefusalReason.DATABASE_LOSS, "the hint", "the loss"))
+    node.call = lambda function, timeout_s: function(SimpleNamespace(promotions=promotions), None)
+    assert node.reason("drain", force=not is_paused) == ("refused", "database_loss")
+    assert not node.drain.is_on and node.submitted == []
+
+
+def test_p10_a_host_with_a_stale_copy_is_undrained_only_once_it_replicates_again(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftctl.postgres.layout._UNITS", str(tmp_path))
+    cluster = layout.PgCluster("15", "main", "5432", "/data")
+    drop_in = pathlib.Path(cluster.stale_drop_in)
+    drop_in.parent.mkdir()
+    drop_in.write_text(layout.render_stale_drop_in(cluster, "raftctl"))
+    node = Node(tmp_path)
+    node.request("drain")
+    assert node.reason("undrain") == ("refused", "database_stale") and node.drain.is_on
+    assert not layout.find_stale_copy("another")
+    node.config.replication = object()
+    assert node.request("undrain") == {"drained": False}
 
 
 def test_drain_while_paused_is_saved_without_a_transfer(tmp_path):
