@@ -249,10 +249,10 @@ class PgHost:
         self.arguments = "-D", self.data, "-c", f"config_file={self.conf}/postgresql.conf"
         self._cleanup = contextlib.ExitStack()
 
-    def create(self, image, *, is_standby=False):
+    def create(self, image, *, keeps_role=False):
         """Start from the data directory `image`, or without data.
 
-        An image that `is_standby` does not need start.sh, which takes most of the time of a start.
+        `keeps_role` skips start.sh, which makes every server a standby and takes most of a start's time.
         """
         self.conf.mkdir(parents=True)
         self.data.parent.mkdir()
@@ -265,7 +265,7 @@ class PgHost:
             subprocess.run(["cp", "-a", image, self.data], check=True)
         self.unit = Unit(self)
         self._cleanup.callback(self.unit.close)
-        if is_standby:
+        if keeps_role:
             self.unit.start_directly("-c", "wal_log_hints=on")
         else:
             self.unit.order("start")

@@ -24,15 +24,13 @@ def site(prepared_site):
 @pytest.fixture
 def a(site):
     host = site.hosts[0]
-    host.create(site.images[0], is_standby=True)
-    host.await_position()
-    host.promote()
+    host.create(site.images[0], keeps_role=True)
     return host
 
 
 @pytest.fixture
 def b(site, a):
     host = site.hosts[1]
-    host.create(site.images[1], is_standby=True)
+    host.create(site.images[1], keeps_role=True)
     host.catch_up(a)
     return host

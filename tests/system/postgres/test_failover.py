@@ -200,6 +200,7 @@ def test_p10_twin_promotions_have_different_histories(a, b):
     twins = a.promote(), b.promote()
     assert twins[0].history.split("-")[0] == twins[1].history.split("-")[0]
     assert twins[0].history != twins[1].history
+    assert a.promote().history == twins[0].history  # a repeated promotion changes nothing
     a.insert("lost")
     b.insert("new")
     a.demote()

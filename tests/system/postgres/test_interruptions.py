@@ -12,9 +12,8 @@ from raftctl.postgres.rules import is_host_file
 
 def reset(host, image):
     host.destroy()
-    host.create(image, is_standby=True)
+    host.create(image, keeps_role=True)
     host.await_position()
-    return host
 
 
 @pytest.fixture
@@ -65,7 +64,7 @@ def test_p10_a_killed_follow_is_repeated(site, a, b, interrupt, method):
         b.alter(wal_keep_size="64MB")
         b.write_segments(20)
     image = site.keep_image(b, "successor")
-    reset(b, image).promote()
+    reset(b, image)
     for position in interrupt("follow", b.address, discard=1):
         if position != "replica empty":  # the data is either usable or absent
             assert a.sql("select name from rows order by 1") in (["first", "lost"], ["first", "new"])
@@ -74,5 +73,5 @@ def test_p10_a_killed_follow_is_repeated(site, a, b, interrupt, method):
         assert a.list_beside_data() == []
         assert_has_own_files(a)
         if (method, used) == ("rewind", "copy"):  # a copy moves the WAL on, and the next rewind needs it
-            reset(b, image).promote()
+            reset(b, image)
     assert ("pg_rewind: Done" in (a.root / "output").read_text()) == (method == "rewind")
