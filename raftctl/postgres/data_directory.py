@@ -7,6 +7,7 @@ it is durable. Meanwhile the host's own files, such as its TLS key, wait in DATA
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 import sys
@@ -167,7 +168,12 @@ class PgDirectory:
 
     @staticmethod
     def _rename(source: str, target: str) -> None:
-        shutil.move(source, target)  # overlayfs cannot rename a directory of its image
+        try:
+            os.rename(source, target)
+        except OSError as error:
+            if error.errno != errno.EXDEV:  # overlayfs cannot rename a directory of its image
+                raise
+            shutil.move(source, target)
         sync_directory(os.path.dirname(target))
 
 

@@ -244,7 +244,7 @@ class Inspector:
     def _compare_settings(self, source: PgConnection, found: Found) -> None:
         for loaded, *addresses in source.query(_SOURCE):
             version = loaded, addresses, self._server.query("select pg_conf_load_time()")
-            # pg_hba_file_rules and pg_file_settings show the files, which can change without a reload.
+            # A difference in the files must also end if they are repaired without a reload.
             if version != self._settings_version or found.get(FindingKind.SETTINGS):
                 own, theirs = (
                     {name: value for name, value in each.query(_SETTINGS)} for each in (self._server, source)

@@ -275,7 +275,7 @@ class PgServer:
         # A shutdown waits until each logical consumer has confirmed everything, or until it is killed.
         with contextlib.suppress(RaftctlError):
             if is_planned:
-                senders = self.query("select active_pid from pg_replication_slots where database > ''", 0.5)
+                senders = self.query("select active_pid from pg_replication_slots where database > ''", 2.0)
         arguments = self.data, self.cluster.bin, *(PLANNED_MS if is_planned else UNPLANNED_MS)
         pids = (pid for (pid,) in senders if pid)
         line = ""
