@@ -35,6 +35,11 @@ _REFUSALS = {
         "replication cannot work with this server's {}",
         "restore its default, and restart PostgreSQL",
     ),
+    """select name from pg_file_settings where error is not null
+        and lower(name) not in ('listen_addresses', 'wal_log_hints', 'hot_standby')""": (
+        "a new value of {} awaits a restart, which may fail",
+        "restart PostgreSQL first",
+    ),
     "select setting from pg_settings where name = 'primary_slot_name' and setting <> ''": (
         "the slot {} would be unused, and fill the disk",
         "clear primary_slot_name, and drop the slot on the primary",

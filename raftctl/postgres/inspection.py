@@ -24,7 +24,7 @@ from raftctl.postgres.libpq import PgConnection, QueryError, Rows
 from raftctl.postgres.losses import Found, LossFinder
 from raftctl.postgres.rules import PgState
 from raftctl.postgres.server import PgServer
-from raftctl.postgres.slots import PgSlot, SlotAction, SlotOwners, plan_slots
+from raftctl.postgres.slots import PgSlot, SlotAction, SlotOwners, find_overtaken, plan_slots
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import file_version, write_atomic
@@ -39,18 +39,22 @@ _DUTY_CYCLE = 50
 _TRANSIENT = ("", "08", "28", "3D", "40", "53", "55", "57")
 _SLOTS = """select slot_name, database > '', active, restart_lsn, xmin is not null
     from pg_replication_slots where not temporary"""
-_WAL_LIMITS = """select redo_lsn, pg_last_wal_replay_lsn(), pg_size_bytes(current_setting('max_wal_size'))
-    + pg_size_bytes(current_setting('wal_keep_size')) from pg_control_checkpoint()"""
+_WAL_LIMIT = (
+    "pg_size_bytes(current_setting('max_wal_size')) + pg_size_bytes(current_setting('wal_keep_size'))"
+)
+_WAL_LIMITS = f"select redo_lsn, pg_last_wal_replay_lsn(), {_WAL_LIMIT} from pg_control_checkpoint()"
+_OVERDUE_SLOTS = f"""select slot_name from pg_replication_slots
+    where not active and pg_current_wal_lsn() - restart_lsn > {_WAL_LIMIT} order by 1"""
 # An earlier release has not granted this.
 _SOURCE = """select pg_conf_load_time(), host(inet_server_addr()), host(inet_client_addr())
     where not pg_is_in_recovery() and has_table_privilege('pg_file_settings', 'select')"""
-# The two sessions have different roles, whose own settings hide the server's.
-_SETTINGS = """select name, reset_val from pg_settings
-    where context <> 'internal' and source not in ('override', 'client') and coalesce(unit, '') !~ 'B$'
+# The two sessions have different roles, whose own settings hide the server's, and load different libraries.
+_SETTINGS = """select name, reset_val from pg_settings where name !~ '[.]'
+    and context <> 'internal' and source not in ('override', 'client') and coalesce(unit, '') !~ 'B$'
     and lower(name) not in (select lower(split_part(unnest(setconfig), '=', 1)) from pg_db_role_setting
         where setrole in (to_regrole('postgres'), to_regrole('raftctl')))
-    union all select name, setting from pg_file_settings
-    where applied and name ~ '[.]' and lower(name) not in (select lower(name) from pg_settings)
+    union all select * from (select distinct on (lower(name)) lower(name), setting from pg_file_settings
+        where name ~ '[.]' and setting !~ '^[0-9]+ *[kMGT]?B$' order by lower(name), seqno desc) extensions
     union all select 'pg_hba.conf', string_agg(
         concat_ws(' ', type, database, user_name, address, netmask, auth_method, options), ';')
     from pg_hba_file_rules"""
@@ -69,6 +73,10 @@ def _read_slots(query: Callable[[str], Rows]) -> dict[str, PgSlot]:
         name: PgSlot(logical == "t", active == "t", rules.parse_lsn(lsn) if lsn else None, xmin == "t")
         for name, logical, active, lsn, xmin in query(_SLOTS)
     }
+
+
+def _advance(slot: str, offset: int) -> str:
+    return f"select pg_replication_slot_advance({libpq.quote(slot)}, '{rules.format_lsn(offset)}')"
 
 
 def _find_aliases(hosts: tuple[str, ...]) -> Iterator[str]:
@@ -183,6 +191,7 @@ class Inspector:
             primary.leave_segment(self._server, copies=1)
             primary.update_role(self._server)
             self._role_version = version
+        found[FindingKind.IDLE_SLOTS] = [name for (name,) in self._server.query(_OVERDUE_SLOTS)]
 
     def _read_owners(self) -> SlotOwners:
         try:
@@ -207,6 +216,7 @@ class Inspector:
             with contextlib.closing(libpq.connect(conninfo, prefers_replication=True)) as source:
                 if source.query("select where not pg_is_in_recovery()"):
                     found[FindingKind.IDLE_SLOTS] = self._follow_slots(_read_slots(source.query))
+                    self._lead_slots(source)
                     self._compare_settings(source, found)
 
     def _follow_slots(self, theirs: dict[str, PgSlot]) -> list[str]:
@@ -218,7 +228,8 @@ class Inspector:
                 return []
             local = _read_slots(server.query)
             owners = self._read_owners().update(local)
-            self._write_owners(owners._replace(known=tuple(sorted({*local, *theirs}))))
+            copied = (name for name, slot in theirs.items() if not slot.is_logical)
+            self._write_owners(owners._replace(known=tuple(sorted({*local, *copied}))))
             ((redo, replayed, limit),) = server.query(_WAL_LIMITS)
             keeps_logical = FindingKind.LOGICAL_SLOTS not in self._site.accepted
             horizon = rules.parse_lsn(replayed) - int(limit)
@@ -231,15 +242,19 @@ class Inspector:
                 if action is SlotAction.CREATE:
                     server.query(f"select pg_create_physical_replication_slot({slot}, {offset is not None})")
                 elif action is SlotAction.ADVANCE:
-                    server.query(
-                        f"select pg_replication_slot_advance({slot}, '{rules.format_lsn(offset or 0)}')"
-                    )
+                    server.query(_advance(name, offset or 0))
                 elif action is SlotAction.DROP:
                     server.query(f"select pg_drop_replication_slot({slot})")
                     print(f"dropped the replication slot {name}", file=sys.stderr, flush=True)
                 else:
                     reported.append(name)
         return reported
+
+    def _lead_slots(self, source: PgConnection) -> None:
+        local = _read_slots(self._server.query)
+        theirs = _read_slots(source.query) if local else {}
+        for name, offset in find_overtaken(local, theirs, self._read_owners().own).items():
+            source.query(_advance(name, offset))
 
     def _compare_settings(self, source: PgConnection, found: Found) -> None:
         for loaded, *addresses in source.query(_SOURCE):

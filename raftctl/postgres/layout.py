@@ -113,11 +113,24 @@ def render_stale_drop_in(cluster: PgCluster, service: str) -> str:
     return f"{_STALE.format(service)}[Unit]\nConditionPathExists=!{cluster.stale_drop_in}\n"
 
 
+def find_drop_ins(file: str, text: str = "") -> dict[str, str]:
+    """Return the label of each cluster whose unit has the drop-in `file` with `text` → its path."""
+    names = sorted(os.listdir(_UNITS)) if os.path.isdir(_UNITS) else ()
+    found = filter(None, (re.fullmatch(r"postgresql@([0-9]+)-(.+)\.service\.d", name) for name in names))
+    paths = {f"{each[1]}/{each[2]}": f"{_UNITS}/{each[0]}/{file}" for each in found}
+    return {label: path for label, path in paths.items() if os.path.exists(path) and text in read_text(path)}
+
+
 def find_stale_copy(service: str) -> str:
     """Return the drop-in with which `service` has stopped a copy for good, or ""."""
-    units = os.listdir(_UNITS) if os.path.isdir(_UNITS) else ()
-    paths = (f"{_UNITS}/{name}/stale.conf" for name in sorted(units) if name.startswith("postgresql@"))
-    return next((path for path in paths if read_text(path).startswith(_STALE.format(service))), "")
+    return next(iter(find_drop_ins("stale.conf", _STALE.format(service)).values()), "")
+
+
+def find_prepared(service: str = "") -> str:
+    """Return the cluster that starts read-only, for `service` if given. It may be only half prepared."""
+    found = find_drop_ins("replica.conf", START_SCRIPT)
+    order = service and f"\nBefore={service}.service\n"
+    return next((label for label, path in found.items() if order in read_text(path)), "")
 
 
 def is_own_start_script(content: bytes) -> bool:

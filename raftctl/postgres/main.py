@@ -136,13 +136,17 @@ def _lock_service(mode: int) -> None:
 
 
 def _undo(*, is_primary: bool) -> str:
-    if not layout.read_site():
+    stale = [
+        label for label in layout.find_drop_ins("stale.conf") if os.path.isdir(f"/etc/postgresql/{label}")
+    ]
+    label = layout.find_prepared() or next(iter(stale), "")
+    if not label:
         raise RaftctlError("PostgreSQL is not prepared for replication here")
     try:
         _lock_service(fcntl.LOCK_EX)
     except BlockingIOError:
         raise RaftctlError('raftctl manages the database; remove "replication", and deploy') from None
-    return setup.HostSetup(AgentSite(service="raftctl")).undo(is_primary=is_primary)
+    return setup.HostSetup(AgentSite(service="raftctl", cluster=label)).undo(is_primary=is_primary)
 
 
 def _refuse(call: AgentCall) -> None:
@@ -225,7 +229,8 @@ def main(arguments: list[str]) -> int:
         elif verb == "undo":
             print(_undo(is_primary=bool(rest)))
         elif cluster := layout.read_site():
-            print(_start_agent(cluster).run(verb, *rest))
+            line = _start_agent(cluster).run(verb, *rest)
+            print(line, end=line and "\n")
         elif verb != "demote" or not _is_released():
             raise RaftctlError(_UNPREPARED)
     except (RaftctlError, OSError) as error:

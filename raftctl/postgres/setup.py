@@ -22,12 +22,14 @@ from raftctl.util.fs import make_parents, write_atomic
 
 _RULE = "host replication,postgres raftctl {} scram-sha-256  # raftctl replication\n"
 _OWN_RULE = re.compile(r"(?m)^.*# raftctl replication\n")
+_SEE_LOG = "see its log in /var/log/postgresql"
 _OPTION = f"-p {START_SCRIPT}"
 _LISTEN_EVERYWHERE = "listen_addresses = '*'\n"
+_STILL_LISTENS = f"# Kept from replication, for the VIP.\n{_LISTEN_EVERYWHERE}"
 # What the server was before it was prepared, unless it was writable.
 _ORIGIN = "raftctl.origin"
 # The site's ALTER SYSTEM value of synchronous_standby_names, if any, from before `release` cleared it.
-_WAITED_FOR = "raftctl.waited-for"
+_WAITED_FOR = "/etc/raftctl/postgres.waited-for"
 _STANDBY = "standby"
 _STALE = "stale"
 # A site's own choices are kept. `start.sh` enforces the first two.
@@ -87,7 +89,7 @@ class HostSetup:
     def __init__(self, site: AgentSite) -> None:
         self._site = site
         self._prepared = layout.read_site()
-        label = self._prepared.label if self._prepared else site.cluster
+        label = self._prepared.label if self._prepared else site.cluster or layout.find_prepared()
         if site.cluster not in ("", label):
             raise UsageError(
                 f'"cluster" is {site.cluster}, but this host replicates {label}',
@@ -122,6 +124,7 @@ class HostSetup:
                 )
             writes = [path for path, (text, _) in files.items() if read_text(path) != text]
         writes += [path for path, text in self._plan_root_files().items() if read_text(path) != text]
+        writes += filter(os.path.exists, [_WAITED_FOR])
         rule = "".join(_OWN_RULE.findall(files[self._hba][0])).split()
         shared = {"major version": cluster.version, "port": cluster.port, '"network"': "".join(rule[3:4])}
         return plan._replace(writes=tuple(writes), shared=shared)
@@ -139,7 +142,8 @@ class HostSetup:
                 hint="put the same one there on each server, or let raftctl deploy create it",
             )
         rule = _RULE.format(self._site.network or "samenet")
-        if not _OWN_RULE.search(rules) or (self._site.network and rule not in rules):
+        # The site may since have put a stricter rule in its place.
+        if rule not in rules and (self._site.network or not (self._prepared or _OWN_RULE.search(rules))):
             rules = rule + _OWN_RULE.sub("", rules)
         if _OPTION not in options:
             options = re.sub(r"(?m)^(pg_ctl_options *= *'[^']*)'", rf"\1 {_OPTION}'", options)
@@ -195,6 +199,8 @@ class HostSetup:
             state = self._server.await_state(0)
             if state and state.is_primary:
                 primary.update_role(self._server)
+        if state:
+            self._resume_waiting()
 
     def _install(self) -> None:
         files = self._plan_files()
@@ -212,32 +218,41 @@ class HostSetup:
         """Apply the settings. A primary must also leave the first timeline, which only a promotion does."""
         server = self._server
         if self._is_stale:
-            _systemctl("start", self._cluster.unit)
+            self._start("start")
         with as_postgres():
             self._require_state()
-            _write(self._own_conf, "".join(line for (line,) in server.query(_SETTINGS)))
+            text = "".join(line for (line,) in server.query(_SETTINGS))
+            if _STILL_LISTENS in read_text(self._own_conf):
+                text = text.replace(_LISTEN_EVERYWHERE, _STILL_LISTENS)
+            _write(self._own_conf, text)
             server.query("checkpoint", UNIT_TIMEOUT_S)  # which shortens the stop
         self._stop()
-        _systemctl("restart", self._cluster.unit)
+        self._start("restart")
         with as_postgres():
             self._require_state()
             if is_in_use:  # it keeps serving until raftctl takes it over
                 server.promote(os.urandom(16).hex())
-            self._resume_waiting()
 
     def _resume_waiting(self) -> None:
-        path = f"{self._cluster.data}/{_WAITED_FOR}"
-        if os.path.exists(path) and self._server.query(_OWN_STANDBY_NAMES) == [[""]]:
-            names = read_text(path)
-            self._server.query(
-                f"alter system set synchronous_standby_names = {quote(names) if names else 'default'}"
-            )
-            self._server.query("select pg_reload_conf()")
-        remove(path)
+        if not os.path.exists(_WAITED_FOR):
+            return
+        names = read_text(_WAITED_FOR)
+        with as_postgres():
+            if self._server.query(_OWN_STANDBY_NAMES) == [[""]]:
+                value = quote(names) if names else "default"
+                self._server.query(f"alter system set synchronous_standby_names = {value}")
+                self._server.query("select pg_reload_conf()")
+        remove(_WAITED_FOR)
+
+    def _start(self, verb: str) -> None:
+        try:
+            _systemctl(verb, self._cluster.unit)
+        except RaftctlError:
+            raise RaftctlError(f"{self._cluster.unit} has not started; {_SEE_LOG}") from None
 
     def _require_state(self) -> None:
         if not self._server.await_state(UNIT_TIMEOUT_S):
-            raise RaftctlError(f"{self._cluster.unit} has not started; see its log in /var/log/postgresql")
+            raise RaftctlError(f"{self._cluster.unit} has not started; {_SEE_LOG}")
 
     def _stop(self) -> None:
         with as_postgres():
@@ -260,7 +275,9 @@ class HostSetup:
             _systemctl("daemon-reload")
             _systemctl("stop", cluster.unit)
             self._stop()
-        self._uninstall(keeps_listening=farewell is Farewell.KEEP)
+        elif is_writable:
+            remove(cluster.stale_drop_in)
+        self._uninstall(keeps_listening=farewell is not Farewell.AS_BEFORE)
         if is_writable:
             self._make_writable()
         if farewell is Farewell.KEEP:
@@ -281,14 +298,17 @@ class HostSetup:
             self.release(Farewell.KEEP)
             return "PostgreSQL is writable, and no longer replicates"
         self.release(Farewell.STOP)
-        return "PostgreSQL keeps its data, but stays stopped here, because this copy gets no more writes"
+        return (
+            "PostgreSQL keeps its data, but stays stopped here, because this copy gets no more writes; "
+            f"only if this server was the last primary, run: raftctl {layout.AGENT} undo primary"
+        )
 
     def _uninstall(self, *, keeps_listening: bool) -> None:
         with as_postgres():
             _write(self._control_file, re.sub(f" *{_OPTION}", "", read_text(self._control_file)))
             _write(self._hba, _OWN_RULE.sub("", read_text(self._hba)), 0o640)
-            if keeps_listening and _LISTEN_EVERYWHERE in read_text(self._own_conf):
-                _write(self._own_conf, _LISTEN_EVERYWHERE)
+            if (_LISTEN_EVERYWHERE if keeps_listening else _STILL_LISTENS) in read_text(self._own_conf):
+                _write(self._own_conf, _STILL_LISTENS)
             else:
                 remove(self._own_conf)
             remove(self._cluster.passfile)
@@ -304,18 +324,19 @@ class HostSetup:
             self._stop()
             with as_postgres():
                 remove(f"{self._cluster.data}/standby.signal")
-            _systemctl("restart", self._cluster.unit)
+            self._start("restart")
         with as_postgres():
             self._require_state()
             self._server.query("alter system reset primary_conninfo")
             self._server.query(primary.DROP_ROLE)
 
     def _stop_waiting(self) -> None:
+        server = self._server
         with as_postgres():
-            if self._server.query(
-                r"select where current_setting('synchronous_standby_names') ~ '\*|raftctl'"
-            ):
-                names = "".join(value for (value,) in self._server.query(_OWN_STANDBY_NAMES))
-                write_atomic(f"{self._cluster.data}/{_WAITED_FOR}", os.fsencode(names))
-                self._server.query("alter system set synchronous_standby_names = ''")
-                self._server.query("select pg_reload_conf()")
+            if not server.query(r"select where current_setting('synchronous_standby_names') ~ '\*|raftctl'"):
+                return
+            names = "".join(value for (value,) in server.query(_OWN_STANDBY_NAMES))
+        write_atomic(_WAITED_FOR, os.fsencode(names))
+        with as_postgres():
+            server.query("alter system set synchronous_standby_names = ''")
+            server.query("select pg_reload_conf()")

@@ -2,7 +2,8 @@
 
 A replica keeps a copy of each physical slot of the primary, so that its consumer can go on after a failover.
 A slot that the primary lacks would keep all WAL. It is dropped, unless it is in use or is the replica's
-*own*: one that somebody else has made there while it was a replica.
+*own*: one that somebody else has made there while it was a replica. If the consumer stays with a server
+that has become a replica, the primary's slot follows that one's instead.
 """
 
 from __future__ import annotations
@@ -73,6 +74,19 @@ def plan_slots(
     for name, theirs in primary.items():
         if name not in local and not theirs.is_logical:
             yield SlotAction.CREATE, name
+
+
+def find_overtaken(
+    local: Mapping[str, PgSlot], primary: Mapping[str, PgSlot], own: Collection[str]
+) -> dict[str, int]:
+    """Return the primary's slots whose consumer reads from this replica instead, and where that one is."""
+    return {
+        name: slot.offset
+        for name, slot in local.items()
+        if (slot.is_active or name in own) and slot.offset is not None and not slot.is_logical
+        if (theirs := primary.get(name)) and not (theirs.is_active or theirs.is_logical)
+        if theirs.offset is not None and theirs.offset < slot.offset
+    }
 
 
 def _must_replace(slot: PgSlot, theirs: PgSlot, redo: int) -> bool:

@@ -36,7 +36,7 @@ def check(changes: AllChanges, servers: Sequence[str]) -> None:
         raise UsageError(f'removing "replication" needs every server, also {", ".join(skipped)}')
     plans = _plans(changes)
     for name in next((plan.shared for plan in plans.values() if not plan.is_prepared), ()):
-        if len({plan.shared[name] for plan in plans.values()}) > 1:
+        if len({plan.shared[name] for plan in plans.values()} - {""}) > 1:
             values = ", ".join(f"{plan.shared[name]} on {host}" for host, plan in plans.items())
             raise UsageError(
                 f"the databases differ in their {name}: {values}", hint="see: raftctl help streaming"

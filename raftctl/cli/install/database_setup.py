@@ -66,14 +66,9 @@ def has_followed(node: NodeConfig) -> bool:
     return bool(data.follows or data.saved_for or data.is_diverged)
 
 
-def is_prepared_by(service: str) -> bool:
-    cluster = layout.read_site()
-    return bool(cluster and f"\nBefore={service}.service\n" in layout.read_text(cluster.drop_in))
-
-
 def is_abandoned(node: NodeConfig) -> bool:
     """Return True if this service has prepared the database for a key that it has lost again, unused."""
-    if node.replication or not node.priority or not is_prepared_by(node.service_name):
+    if node.replication or not node.priority or not layout.find_prepared(node.service_name):
         return False
     return not (layout.read_bytes(layout.RECIPE_AGENT) or has_followed(node))
 

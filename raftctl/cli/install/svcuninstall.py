@@ -9,7 +9,6 @@ import shlex
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.install import (
-    database_setup,
     dropin_files,
     extras,
     first_install,
@@ -32,6 +31,7 @@ from raftctl.config.installed_unit import (
 )
 from raftctl.failover.causes import describe
 from raftctl.failover.journal import peek_journal
+from raftctl.postgres import layout
 from raftctl.resources import emergency
 from raftctl.resources.systemd import dropins, freezer
 from raftctl.resources.systemd.systemctl import find_linked_file
@@ -92,7 +92,7 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
         _uninstall(host, name)
         for path in _find_data(text):
             first_install.forget(path)
-        if not host.for_user and database_setup.is_prepared_by(name.removesuffix(".service")):
+        if not host.for_user and layout.find_prepared(name.removesuffix(".service")):
             output.report("PostgreSQL stays read-only; to end that, see: raftctl help uninstall")
     if host.share and not read_units(host.units):
         extras.remove(host, host.share)

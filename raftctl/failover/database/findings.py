@@ -41,9 +41,9 @@ _WORDING = {
         "move their tables to pg_default, and drop them",
     ),
     FindingKind.IDLE_SLOTS: (
-        "the replica keeps WAL for the slots {}, which the primary lacks",
-        "move the primary back there if their consumers need them; otherwise drop them there with "
-        "pg_drop_replication_slot",
+        "the unused slots {} keep WAL",
+        "start their consumers, or drop them there with pg_drop_replication_slot; a logical slot on a former "
+        "primary works again after a switchover back",
     ),
     FindingKind.SETTINGS: (
         "the database differs from the primary{host} in {}",

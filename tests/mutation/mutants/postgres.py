@@ -118,6 +118,13 @@ MUTANTS = (
     ),
     # --- slots
     Mutant("postgres_drops_a_slot_in_use", "postgres/slots.py", "if slot.is_active:", "if False:", _SLOTS),
+    Mutant(
+        "postgres_copy_advances_the_primarys_slot",
+        "postgres/slots.py",
+        "(slot.is_active or name in own) and ",
+        "",
+        _SLOTS,
+    ),
     Mutant("postgres_drops_an_own_slot", "postgres/slots.py", "if name not in own:", "if True:", _SLOTS),
     Mutant(
         "postgres_replaces_an_own_slot",

@@ -33,10 +33,11 @@ def test_what_no_replica_gets_is_named_until_it_is_gone_or_accepted(site, a):
 
 
 def test_settings_that_differ_are_named_without_their_values(a, b):
-    agent = b.serve(hosts=(a.address, b.address))
     for host, size in (a, "5MB"), (b, "6MB"):
         host.append("postgresql.conf", "app.token = same")
+        host.append("postgresql.conf", "session_preload_libraries = auto_explain")
         host.alter(work_mem=size, archive_cleanup_command=f"clean {host.address}")
+    agent = b.serve(hosts=(a.address, b.address))
     a.alter(synchronous_standby_names="raftctl", archive_command=f"PASSWORD={SECRET} send")
     a.append("postgresql.conf", f"app.password = {SECRET}")
     a.append("pg_hba.conf", "host all app 10.0.0.0/8 scram-sha-256")

@@ -72,6 +72,25 @@ def test_a_replica_keeps_its_own_slots_and_those_in_use(a, b):
     assert b.sql(NAMES) == ["own"]
 
 
+def test_the_primarys_slot_follows_a_consumer_that_reads_from_the_replica(a, b):
+    agent = b.serve()
+    create(b, "backup")
+    create(a, "backup")
+    a.write_segments(1)
+    b.catch_up(a)
+    b.sql("select pg_replication_slot_advance('backup', pg_last_wal_replay_lsn())")
+    offset = b.sql(offset_of("backup"))
+    agent.poll_until(lambda _: a.sql(offset_of("backup")) == offset)
+
+
+def test_an_unused_slot_on_the_primary_is_reported_once_it_keeps_too_much_wal(a):
+    agent = a.serve()
+    create(a, "forgotten")
+    a.alter(max_wal_size="2MB", wal_keep_size=0)
+    a.write_segments(4)
+    agent.await_finding("idle_slots", "forgotten")
+
+
 def test_a_former_primary_advances_or_drops_its_slots(a, b):
     old, new = a.serve(), b.serve()
     create(a, "backup")

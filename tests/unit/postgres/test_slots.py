@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftctl.postgres.slots import PgSlot, SlotOwners, plan_slots
+from raftctl.postgres.slots import PgSlot, SlotOwners, find_overtaken, plan_slots
 
 HORIZON = 10
 REDO = 50
@@ -58,3 +58,18 @@ def test_a_slot_is_a_replicas_own_if_it_has_appeared_there():
     assert owners.own == ("made",)
     assert owners._replace(known=None).update(["inherited", "made", "as_primary"]).own == ("made",)
     assert owners.update(["inherited"]).own == ()
+
+
+@pytest.mark.parametrize(
+    ("local", "theirs", "own", "found"),
+    [
+        (PgSlot(is_active=True, offset=30), PgSlot(offset=20), [], {"s": 30}),
+        (PgSlot(offset=30), PgSlot(offset=20), ["s"], {"s": 30}),
+        (PgSlot(offset=30), PgSlot(offset=20), [], {}),
+        (PgSlot(is_active=True, offset=30), PgSlot(is_active=True, offset=20), [], {}),
+        (PgSlot(is_active=True, offset=30), PgSlot(is_logical=True, offset=20), [], {}),
+        (PgSlot(is_active=True, offset=30), PgSlot(offset=40), [], {}),
+    ],
+)
+def test_the_primarys_slot_follows_only_a_consumer_that_reads_from_the_replica(local, theirs, own, found):
+    assert find_overtaken({"s": local}, {"s": theirs}, own) == found

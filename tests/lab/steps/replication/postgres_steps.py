@@ -192,11 +192,10 @@ def rewound(site):
     site.start()
     recover(site)
     primary, replica = roles(site)
-    before = identify_data(site, primary)
     site.isolate(primary)
     site.served_by(replica)
     expect(recover(site, may_lose=True), "the isolated primary took no writes")
-    expect(identify_data(site, primary) == before, "the former primary has copied the database")
+    site.run(primary, "journalctl -u raftctl -o cat | grep 'pg_rewind: Done'")
     site.run(primary, f"! ls -d {DATA}.*")
 
 
@@ -299,6 +298,49 @@ def added_and_removed(site):
 
 
 @installs
+def new_major_version(site):
+    """The manual's steps keep the data and the site's synchronous replication. The version stays the same."""
+    site.install()
+    _make_synchronous(site)
+    primary, replica = roles(site)
+    site.configure(replication=None)
+    for host in replica, primary, WITNESS:
+        site.run(host, "raftctl apply")
+    site.run(replica, "raftctl undrain", 1)
+    site.served_by(primary)
+    site.close()
+    upgrade = f"pg_upgradecluster -v {VERSION} {VERSION} main new && pg_dropcluster {VERSION} main"
+    site.run(primary, f"cd / && {upgrade} && pg_renamecluster {VERSION} new main")
+    site.run(
+        replica, f"pg_dropcluster {VERSION} main && pg_createcluster {VERSION} main && {site.database.start}"
+    )
+    _make_synchronous(site)
+    site.configure(replication=site.database.agent)
+    for host in replica, primary, WITNESS:
+        site.run(host, "raftctl apply")
+    site.run(replica, "raftctl undrain")
+    site.start()
+    recover(site)
+    states = site.run(primary, sql("select sync_state from pg_stat_replication where state = 'streaming'"))
+    expect(states == "quorum", f"replication is not synchronous again: {states}")
+
+
+@installs
+def undone_by_hand(site):
+    """After `svcuninstall`, `undo` stops a copy, and `undo primary` makes even a stopped one writable."""
+    site.install()
+    primary, replica = roles(site)
+    site.run(primary, "raftctl postgres-agent undo primary", 1)
+    site.run(replica, "raftctl drain")
+    for host in primary, replica:
+        site.run(host, "raftctl svcuninstall && raftctl postgres-agent undo")
+    expect(site.values(primary) is None and site.values(replica) is None, "a copy still serves")
+    site.run(primary, "raftctl postgres-agent undo primary")
+    expect(site.primaries() == [primary], "the last primary is not writable on the network")
+    expect(site.values(primary) >= set(site.clients.acknowledged), "writes are lost")
+
+
+@installs
 def refused_databases(site):
     """`svcinstall` and `apply` change nothing if they would expose the data, or could not copy it."""
     site.prepare()
@@ -371,6 +413,8 @@ STEPS = (
     synchronous,
     verbs,
     added_and_removed,
+    new_major_version,
+    undone_by_hand,
     refused_databases,
     hidden_password,
 )

@@ -56,14 +56,18 @@ def status(own=H1, other=H2, *, primary="h1", serving=True, **fields):
 
 
 @pytest.fixture
-def files(monkeypatch):
+def files(monkeypatch, tmp_path):
     """The files of a host that the service has prepared."""
-    files = {
+    monkeypatch.setattr(layout, "_UNITS", str(tmp_path))
+    drop_in = tmp_path / f"{CLUSTER.unit}.d" / "replica.conf"
+    drop_in.parent.mkdir()
+    drop_in.touch()
+    texts = {
         layout.SITE: CLUSTER.site_line,
-        CLUSTER.drop_in: f"[Unit]\nBefore={WITH_KEY.service_name}.service\n",
+        CLUSTER.drop_in: f"[Unit]\nBefore=raftctl.service\n[Service]\nExecCondition={layout.START_SCRIPT}\n",
     }
-    monkeypatch.setattr(layout, "read_bytes", lambda path: files.get(path, "").encode())
-    return files
+    monkeypatch.setattr(layout, "read_bytes", lambda path: texts.get(path, "").encode())
+    return texts
 
 
 # --- an edit that needs a restart
@@ -144,9 +148,12 @@ def test_p10_the_primary_is_the_last_to_lose_the_key():
     assert database_setup.require_turn(status(other=server("h2", has_key=False))) is Farewell.KEEP
 
 
-def test_a_database_that_was_prepared_but_never_used_is_put_back(files, monkeypatch):
+@pytest.mark.parametrize("was_interrupted", [False, True])
+def test_a_database_that_was_prepared_but_never_used_is_put_back(files, monkeypatch, was_interrupted):
+    if was_interrupted:
+        del files[layout.SITE]
     released = []
-    monkeypatch.setattr(builtin, "release", released.append)
+    monkeypatch.setattr(builtin, "release", lambda node, farewell: released.append(farewell))
     database_setup.plan(WITHOUT_KEY).run()
     assert released == [Farewell.AS_BEFORE]
     assert database_setup.plan(WITHOUT_KEY, status()) is None, "the daemon knows whether it was used"
