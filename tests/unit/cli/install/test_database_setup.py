@@ -64,7 +64,7 @@ def files(monkeypatch, tmp_path):
     drop_in.touch()
     texts = {
         layout.SITE: CLUSTER.site_line,
-        CLUSTER.drop_in: f"[Unit]\nBefore=raftctl.service\n[Service]\nExecCondition={layout.START_SCRIPT}\n",
+        CLUSTER.drop_in: f"[Unit]\nBefore={WITH_KEY.service_name}.service\n{layout.START_SCRIPT}\n",
     }
     monkeypatch.setattr(layout, "read_bytes", lambda path: texts.get(path, "").encode())
     return texts
