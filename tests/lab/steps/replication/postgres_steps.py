@@ -309,7 +309,7 @@ def new_major_version(site):
     site.run(replica, "raftctl undrain", 1)
     site.served_by(primary)
     site.close()
-    upgrade = f"pg_upgradecluster -v {VERSION} {VERSION} main new && pg_dropcluster {VERSION} main"
+    upgrade = f"pg_upgradecluster -v {VERSION} --rename new {VERSION} main && pg_dropcluster {VERSION} main"
     site.run(primary, f"cd / && {upgrade} && pg_renamecluster {VERSION} new main")
     site.run(
         replica, f"pg_dropcluster {VERSION} main && pg_createcluster {VERSION} main && {site.database.start}"
