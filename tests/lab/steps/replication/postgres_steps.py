@@ -309,12 +309,15 @@ def new_major_version(site):
     site.run(replica, "raftctl undrain", 1)
     site.served_by(primary)
     site.close()
-    upgrade = f"pg_upgradecluster -v {VERSION} --rename new {VERSION} main && pg_dropcluster {VERSION} main"
-    site.run(primary, f"cd / && {upgrade} && pg_renamecluster {VERSION} new main")
-    site.run(
-        replica, f"pg_dropcluster {VERSION} main && pg_createcluster {VERSION} main && {site.database.start}"
+    drop = f"pg_dropcluster {VERSION} main"
+    conf = f"/etc/postgresql/{VERSION}/new"
+    site.run(primary, f"cd / && pg_upgradecluster -v {VERSION} --rename new {VERSION} main && {drop}")
+    site.run(replica, f"cp {CONF}/pg_hba.conf /root && {drop} && pg_createcluster --port 5432 {VERSION} new")
+    site.run(replica, f"cat /root/pg_hba.conf > {conf}/pg_hba.conf")
+    settings = shlex.quote(
+        f"wal_keep_size = 64MB\n{display('raftctl-postgresql.7', 'synchronous_standby_names')}"
     )
-    _make_synchronous(site)
+    site.run(replica, f"echo {settings} >> {conf}/postgresql.conf && pg_ctlcluster {VERSION} new start")
     site.configure(replication=site.database.agent)
     for host in replica, primary, WITNESS:
         site.run(host, "raftctl apply")
