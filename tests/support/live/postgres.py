@@ -158,9 +158,11 @@ class Unit:
         wait_for(lambda: not self.jobs, self._host.read_log)
 
     def stop(self, number=signal.SIGINT):
-        if self.is_running:
-            self.process.send_signal(number)
-            self.process.wait()
+        end_s = time.monotonic() + WAIT_TIMEOUT_S
+        while self.is_running:  # start.sh can miss a signal
+            self.process.send_signal(number if time.monotonic() < end_s else signal.SIGKILL)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(1)
         self._enter("dead")
 
     def close(self):

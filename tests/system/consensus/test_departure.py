@@ -32,6 +32,11 @@ def test_p6_follower_keeps_its_vote_if_systemd_does_not_say_why_it_stops(tmp_pat
         leader = cluster.leader()
         leader.wait_for_log("resources: running")
         (standby,) = [host for host in cluster.hosts if host is not leader]
+        # The standby stays only for resources that it knows of, and this write follows their record.
+        assert leader.raftctl("put", "key", "").returncode == 0
+        wait_for(
+            lambda: standby.raftctl("get", "--stale", "key").returncode == 0, "the standby has the write"
+        )
         standby.supervisor.send_signal(signal.SIGTERM)
         try:
             leader.wait_for_log(

@@ -51,7 +51,8 @@ def services(tmp_path, monkeypatch):
         for host in cluster.hosts:
             host.settings["serviceName"] = f"raft{host.port}"
             host.write_config()
-        yield Services(cluster.start(), tmp_path, monkeypatch)
+        cluster.start().leader()  # a daemon must not read its file while a test rewrites it
+        yield Services(cluster, tmp_path, monkeypatch)
 
 
 def test_hosts_restart_one_at_a_time_and_leader_last(services, monkeypatch):
