@@ -122,7 +122,7 @@ def find_drop_ins(file: str, text: str = "") -> dict[str, str]:
 
 
 def find_stale_copy(service: str) -> str:
-    """Return the drop-in with which `service` has stopped a copy for good, or ""."""
+    """Return the drop-in with which `service` has permanently stopped a copy, or ""."""
     return next(iter(find_drop_ins("stale.conf", _STALE.format(service)).values()), "")
 
 

@@ -23,7 +23,7 @@ def read_script(name: str) -> str:
 
 
 def become_postgres() -> None:
-    """Give up root for good. The program's own files may be unreadable afterward."""
+    """Give up root permanently. The program's own files may be unreadable afterward."""
     user = pwd.getpwnam("postgres")
     os.initgroups(user.pw_name, user.pw_gid)
     os.setgid(user.pw_gid)
