@@ -261,7 +261,8 @@ def live_groups(groups: Iterable[int]) -> list[int]:
     existing = list(filter(_exists, groups))
     # A process that forks and exits during the first scan leaves a child that only a second one sees.
     exited = _zombie_groups(_zombie_groups(existing))
-    return [group for group in existing if group not in exited]
+    # A zombie that is reaped meanwhile is missing from the scan.
+    return [group for group in existing if group not in exited and _exists(group)]
 
 
 def members(session: int) -> dict[int, str]:

@@ -56,6 +56,19 @@ def test_uninspectable_group_counts_as_alive(monkeypatch):
     assert process_groups.is_alive(os.getpgrp())
 
 
+def test_zombie_that_is_reaped_during_the_scan_is_not_alive(exited, monkeypatch):
+    group = exited("exit 0")
+    listdir = os.listdir
+
+    def reap_and_list(path):
+        monkeypatch.undo()
+        os.waitpid(group.number, 0)
+        return listdir(path)
+
+    monkeypatch.setattr(os, "listdir", reap_and_list)
+    assert not process_groups.is_alive(group.number)
+
+
 def test_hidden_exit_status_is_not_reported_as_0(exited, monkeypatch):
     """The kernel shows 0 in that case; see proc(5)."""
 
