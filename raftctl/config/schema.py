@@ -16,6 +16,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Callable, NamedTuple
 
+from raftctl.agent.files import AgentLayout
+from raftctl.config import builtin_agents
 from raftctl.config import vips as virtual_addresses
 from raftctl.config.command_line import CommandLine
 from raftctl.config.defaults import COMMAND_HOST, SERVICE_NAME
@@ -89,6 +91,10 @@ class Replication(NamedTuple):
     network: str = ""
     is_builtin: bool = False
     """`agent` only names an agent in this program, so it is not among the scripts."""
+
+    @property
+    def builtin(self) -> AgentLayout | None:
+        return builtin_agents.layout_of(self.agent.argv) if self.is_builtin else None
 
 
 class NodeConfig(NamedTuple):

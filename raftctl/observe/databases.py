@@ -33,6 +33,8 @@ _FINDING_CODES = {
     FindingKind.UNPREPARED: ProblemCode.DATABASE_UNUSABLE,
     FindingKind.UNUSABLE: ProblemCode.DATABASE_UNUSABLE,
     FindingKind.UNHEARD: ProblemCode.DATABASE_UNUSABLE,
+    FindingKind.USERS: ProblemCode.DATABASE_UNUSABLE,
+    FindingKind.COMMANDS: ProblemCode.DATABASE_UNUSABLE,
 }
 
 

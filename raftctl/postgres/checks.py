@@ -6,11 +6,14 @@ import os
 import re
 from collections.abc import Iterator
 
+from raftctl.agent import programs
+from raftctl.agent.files import read_text
+from raftctl.agent.programs import acting_as
 from raftctl.failover.database.agent_protocol import AgentSite
 from raftctl.failover.database.findings import FindingKind, summarize
-from raftctl.postgres import layout, programs
+from raftctl.postgres import layout
 from raftctl.postgres.inspection import find_unheard
-from raftctl.postgres.layout import PgCluster, read_text
+from raftctl.postgres.layout import USER, PgCluster
 from raftctl.postgres.losses import LossFinder
 from raftctl.postgres.server import PgServer
 from raftctl.util.errors import RaftctlError, UsageError
@@ -62,7 +65,7 @@ def find_cluster(label: str) -> PgCluster:
         )
     rows = []
     if os.path.exists(_LSCLUSTERS):
-        with programs.as_postgres():
+        with acting_as(USER):
             rows = [line.split() for line in programs.run(_LSCLUSTERS, "--no-header") if line[0].isdigit()]
     found = [row for row in rows if label in ("", "/".join(row[:2]))]
     labels = ", ".join("/".join(row[:2]) for row in rows)

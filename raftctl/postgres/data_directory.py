@@ -13,8 +13,9 @@ import shutil
 import sys
 import time
 
-from raftctl.postgres import programs, rules
-from raftctl.postgres.layout import read_text
+from raftctl.agent import programs
+from raftctl.agent.files import read_text
+from raftctl.postgres import rules
 from raftctl.postgres.server import PgServer
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import sync_directory, write_atomic

@@ -16,10 +16,10 @@ import time
 from collections.abc import Iterator
 from typing import Callable
 
+from raftctl.agent.files import read_bytes, read_text
 from raftctl.failover.database.agent_protocol import AgentSite
 from raftctl.failover.database.findings import NAME_LIMIT, DatabaseFinding, FindingKind, summarize
 from raftctl.postgres import libpq, primary, rules, settings
-from raftctl.postgres.layout import read_bytes, read_text
 from raftctl.postgres.libpq import PgConnection, QueryError, Rows
 from raftctl.postgres.losses import Found, LossFinder
 from raftctl.postgres.rules import PgState

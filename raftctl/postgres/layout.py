@@ -1,17 +1,24 @@
 """Where a host's PostgreSQL cluster is, and which files raftctl installs for it.
 
-`SITE` names the cluster, and exists only once the host is prepared. Everything here belongs to root.
+`SITE` names the cluster, and exists only once the host is prepared. Everything here belongs to root. The
+functions are those of `AgentLayout`.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 from typing import NamedTuple
 
+from raftctl.agent import files
+from raftctl.agent.files import STALE_FILE, UNITS, read_bytes, read_text
 from raftctl.util.errors import RaftctlError
+from raftctl.util.installation import read_resource
 
 AGENT = "postgres-agent"
+TITLE = "PostgreSQL"
+USER = "postgres"
 PASSWORD_FILE = "postgres.password"
 SITE = "/etc/raftctl/postgres.env"
 START_SCRIPT = "/usr/local/lib/raftctl-postgres"
@@ -24,8 +31,7 @@ RECIPE_AGENT = f"/etc/raftctl/{AGENT}"
 RECIPE_STEPS = f"{START_SCRIPT}.2.0.0"
 _AGENT_SHA256 = "fe9aa384b3f137e0fac67735aa741d1f69ced117b7a5bdb8e624a9500b38d823"
 _STEPS_SHA256 = "9182a50c301b13f1a04b48b4e47145aab81c95393d50a1ece05f183224f68cac"
-_UNITS = "/etc/systemd/system"
-_STALE = "# This copy is stale, because {}.service no longer replicates it; see: raftctl help streaming\n"
+UNIT_NAMES = r"postgresql@([0-9]+)-(.+)"
 _OWN_START = b"#!/bin/sh\n# Written by raftctl."
 # The values reach root's shell and a unit file, and postgres can choose them.
 _SITE_LINE = re.compile(r"VERSION=([0-9]+) CLUSTER=([\w.-]+) PORT=([0-9]+) DATA=(/[\w./-]+)\n", re.ASCII)
@@ -63,11 +69,11 @@ class PgCluster(NamedTuple):
 
     @property
     def drop_in(self) -> str:
-        return f"{_UNITS}/{self.unit}.d/replica.conf"
+        return f"{UNITS}/{self.unit}.d/replica.conf"
 
     @property
     def stale_drop_in(self) -> str:
-        return f"{_UNITS}/{self.unit}.d/stale.conf"
+        return f"{UNITS}/{self.unit}.d/{STALE_FILE}"
 
     @property
     def site_line(self) -> str:
@@ -89,46 +95,21 @@ def parse_site(text: str) -> PgCluster:
     return PgCluster(*found.groups())
 
 
-def read_bytes(path: str) -> bytes:
-    """Return the content of a file, which is empty if it does not exist."""
-    try:
-        with open(path, "rb") as file:
-            return file.read()
-    except (FileNotFoundError, NotADirectoryError):
-        return b""
-
-
-def read_text(path: str) -> str:
-    return os.fsdecode(read_bytes(path))
-
-
 def read_site() -> PgCluster | None:
-    """Return the cluster that is prepared on this host, if any. Raises `RaftctlError` or `OSError`."""
     text = read_text(SITE)
     return parse_site(text) if text else None
 
 
-def render_stale_drop_in(cluster: PgCluster, service: str) -> str:
-    """Return what keeps a copy stopped. An edit of start.conf would make the servers differ for "same"."""
-    return f"{_STALE.format(service)}[Unit]\nConditionPathExists=!{cluster.stale_drop_in}\n"
-
-
-def find_drop_ins(file: str, text: str = "") -> dict[str, str]:
-    """Return the label of each cluster whose unit has the drop-in `file` with `text` → its path."""
-    names = sorted(os.listdir(_UNITS)) if os.path.isdir(_UNITS) else ()
-    found = filter(None, (re.fullmatch(r"postgresql@([0-9]+)-(.+)\.service\.d", name) for name in names))
-    paths = {f"{each[1]}/{each[2]}": f"{_UNITS}/{each[0]}/{file}" for each in found}
-    return {label: path for label, path in paths.items() if os.path.exists(path) and text in read_text(path)}
+def is_released() -> bool:
+    return not os.path.exists(START_SCRIPT)  # a lost `SITE` would not show that
 
 
 def find_stale_copy(service: str) -> str:
-    """Return the drop-in with which `service` has permanently stopped a copy, or ""."""
-    return next(iter(find_drop_ins("stale.conf", _STALE.format(service)).values()), "")
+    return next(iter(files.find_drop_ins(UNIT_NAMES, STALE_FILE, files.describe_stale(service)).values()), "")
 
 
 def find_prepared(service: str = "") -> str:
-    """Return the cluster that starts read-only, for `service` if given. It may be only half prepared."""
-    found = find_drop_ins("replica.conf", START_SCRIPT)
+    found = files.find_drop_ins(UNIT_NAMES, "replica.conf", START_SCRIPT)
     order = service and f"\nBefore={service}.service\n"
     return next((label for label, path in found.items() if order in read_text(path)), "")
 
@@ -137,22 +118,23 @@ def is_own_start_script(content: bytes) -> bool:
     return content.startswith(_OWN_START)
 
 
-def is_builtin(argv: tuple[str, ...], directory: str) -> bool:
-    """Return True if the agent `argv`, of a configuration in `directory`, means the built-in one.
+def is_recipe(path: str) -> bool:
+    steps = read_bytes(START_SCRIPT)
+    has_usual_steps = not steps or is_own_start_script(steps) or files.has_digest(steps, _STEPS_SHA256)
+    return files.has_digest(read_bytes(path), _AGENT_SHA256) and has_usual_steps
 
-    The name does, unless it finds a script. The scripts of the recipe count only if they have been edited.
-    """
-    path, *arguments = argv
-    if arguments or os.path.basename(path) != AGENT:
-        return False
-    if not os.path.lexists(path):
-        return os.path.dirname(path) == directory
-    import hashlib  # slow to import
 
-    try:
-        agent = read_bytes(path)
-        steps = read_bytes(START_SCRIPT)
-    except OSError:
-        return False  # the recipe's files are public
-    has_usual_steps = is_own_start_script(steps) or hashlib.sha256(steps).hexdigest() == _STEPS_SHA256
-    return hashlib.sha256(agent).hexdigest() == _AGENT_SHA256 and (has_usual_steps or not steps)
+def render_demotion(directory: str) -> str:
+    step = shlex.join(["sh", "-c", read_resource("postgres/demote.sh").decode(), "raftctl"])
+    return f"""\
+[ -e {START_SCRIPT} ] || exit 0
+cd / && . {SITE} || exit
+{{ timeout --kill-after=2 30 setpriv --reuid postgres --regid postgres --init-groups \\
+    env -i PATH=/usr/bin:/bin {step} "$DATA" "/usr/lib/postgresql/$VERSION/bin" \\
+    {" ".join(UNPLANNED_MS)} && echo done; }} | {{
+    while read -r step && [ "$step" != done ]; do
+        [ "$step" != restart ] || systemctl --no-block restart "postgresql@$VERSION-$CLUSTER.service"
+    done
+    [ "$step" = done ]
+}}
+"""

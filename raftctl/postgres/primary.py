@@ -8,8 +8,9 @@ import hmac
 import os
 import re
 
+from raftctl.agent.files import read_text
 from raftctl.postgres import libpq, rules
-from raftctl.postgres.layout import PgCluster, read_text
+from raftctl.postgres.layout import PgCluster
 from raftctl.postgres.server import PgServer
 from raftctl.util.errors import RaftctlError
 

@@ -11,12 +11,15 @@ import time
 from collections.abc import Iterator
 from typing import Callable, Generic, NamedTuple, TypeVar
 
-from raftctl.postgres import libpq, programs, rules
-from raftctl.postgres.layout import PLANNED_MS, UNPLANNED_MS, PgCluster, read_bytes, read_text
+from raftctl.agent import programs
+from raftctl.agent.files import read_bytes, read_text
+from raftctl.postgres import libpq, rules
+from raftctl.postgres.layout import PLANNED_MS, UNPLANNED_MS, PgCluster
 from raftctl.postgres.libpq import TIMEOUT_S, PgConnection, QueryError, Rows
 from raftctl.postgres.rules import PgState, PgTimeline
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import write_atomic
+from raftctl.util.installation import read_resource
 
 T = TypeVar("T")
 
@@ -92,7 +95,7 @@ class PgServer:
     def __init__(self, cluster: PgCluster) -> None:
         self.cluster = cluster
         self.data = cluster.data
-        self._demote_script = programs.read_script("demote.sh")
+        self._demote_script = read_resource("postgres/demote.sh").decode()
         self._lock = threading.RLock()
         self._connection: PgConnection | None = None
         self._system = 0

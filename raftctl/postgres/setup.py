@@ -1,7 +1,7 @@
 """Prepares a host's PostgreSQL for replication, and reverses that. Runs as root, in a process of its own.
 
 `examine` changes nothing. `prepare` writes `SITE` last and `release` removes it last, so either can be
-repeated after an interruption. Whatever postgres can replace is opened only `as_postgres`.
+repeated after an interruption. Whatever postgres can replace is opened only as that user.
 """
 
 from __future__ import annotations
@@ -10,15 +10,19 @@ import os
 import re
 import string
 
+from raftctl.agent import programs
+from raftctl.agent.files import read_bytes, read_password_file, read_text, render_stale_drop_in, update
+from raftctl.agent.programs import acting_as, systemctl
 from raftctl.failover.database.agent_protocol import AgentSite, DatabasePlan, Farewell
-from raftctl.postgres import checks, layout, primary, programs
+from raftctl.postgres import checks, layout, primary
 from raftctl.postgres.data_directory import AUTO_CONF, remove
-from raftctl.postgres.layout import START_SCRIPT, read_bytes, read_text
+from raftctl.postgres.layout import START_SCRIPT, USER
 from raftctl.postgres.libpq import quote
-from raftctl.postgres.programs import UNIT_TIMEOUT_S, as_postgres
 from raftctl.postgres.server import PgServer
+from raftctl.postgres.unit import UNIT_TIMEOUT_S
 from raftctl.util.errors import RaftctlError, UsageError
-from raftctl.util.fs import make_parents, write_atomic
+from raftctl.util.fs import write_atomic
+from raftctl.util.installation import read_resource
 
 _RULE = "host replication,postgres raftctl {} scram-sha-256  # raftctl replication\n"
 _OWN_RULE = re.compile(r"(?m)^.*# raftctl replication\n")
@@ -61,30 +65,16 @@ SuccessExitStatus=2
 )
 
 
-def _write(path: str, text: str, mode: int = 0o644) -> None:
-    if read_text(path) != text:
-        make_parents(path)
-        write_atomic(path, os.fsencode(text), mode)
-
-
-def _systemctl(*arguments: str) -> None:
-    programs.run("systemctl", *arguments)
-
-
 def update_start_script() -> None:
     """Install this release's `start.sh`. A rollback needs the recipe's steps, which had the same path."""
     present = read_bytes(START_SCRIPT)
     if present and not layout.is_own_start_script(present):
         write_atomic(layout.RECIPE_STEPS, present, 0o755)
-    _write(START_SCRIPT, programs.read_script("start.sh"), 0o755)
-
-
-def _read_wanted_password(path: str) -> str:
-    return read_text(path).removeprefix("\ufeff").partition("\n")[0].removesuffix("\r")
+    update(START_SCRIPT, read_resource("postgres/start.sh").decode(), 0o755)
 
 
 class HostSetup:
-    """Raises `RaftctlError` or `OSError`."""
+    """See `DatabaseSetup`."""
 
     def __init__(self, site: AgentSite) -> None:
         self._site = site
@@ -101,15 +91,14 @@ class HostSetup:
         self._own_conf = f"{self._cluster.conf}/conf.d/raftctl.conf"
         self._control_file = f"{self._cluster.conf}/pg_ctl.conf"
         self._is_stale = os.path.exists(self._cluster.stale_drop_in)
-        with as_postgres():
+        with acting_as(USER):
             self._hba = checks.find_hba_file(self._cluster)
 
     def examine(self) -> DatabasePlan:
-        """Return what `prepare` would do. Raises `UsageError` if it must not."""
         cluster = self._cluster
         files = self._plan_files()
         plan = DatabasePlan(f"PostgreSQL {cluster.label}", cluster.unit, is_prepared=bool(self._prepared))
-        with as_postgres():
+        with acting_as(USER):
             if cluster != self._prepared:
                 checks.check_layout(cluster)
             if not (self._prepared or self._is_stale):
@@ -131,8 +120,8 @@ class HostSetup:
 
     def _plan_files(self) -> dict[str, tuple[str, int]]:
         """Return the path of each file of postgres that replication needs → its text and mode."""
-        password = _read_wanted_password(self._site.password_file)
-        with as_postgres():
+        password = read_password_file(self._site.password_file)
+        with acting_as(USER):
             password = password or primary.read_password(self._cluster)
             rules = read_text(self._hba)
             options = read_text(self._control_file)
@@ -176,16 +165,15 @@ class HostSetup:
         return _OPTION in read_text(self._control_file) and not (has_source or read_text(self._origin))
 
     def prepare(self) -> None:
-        """Update the files. The first time, also restart the server; after a failure, it is as before."""
         plan = self.examine()
         if os.path.exists(self._site.password_file):
             os.chmod(self._site.password_file, 0o600)
         if plan.is_prepared:
             self._install()
-            _systemctl("try-reload-or-restart", plan.unit)
+            systemctl("try-reload-or-restart", plan.unit)
         else:
-            with as_postgres():
-                _write(self._origin, "" if plan.is_writable else _STALE if self._is_stale else _STANDBY)
+            with acting_as(USER):
+                update(self._origin, "" if plan.is_writable else _STALE if self._is_stale else _STANDBY)
                 if plan.is_writable:  # a former replica may still name its source
                     self._server.query("alter system set primary_conninfo = ''")
             try:
@@ -194,8 +182,8 @@ class HostSetup:
             except BaseException:
                 self.release(Farewell.AS_BEFORE)
                 raise
-        _write(layout.SITE, self._cluster.site_line)
-        with as_postgres():
+        update(layout.SITE, self._cluster.site_line)
+        with acting_as(USER):
             state = self._server.await_state(0)
             if state and state.is_primary:
                 primary.update_role(self._server)
@@ -205,13 +193,13 @@ class HostSetup:
     def _install(self) -> None:
         files = self._plan_files()
         update_start_script()
-        _write(self._cluster.drop_in, self._plan_root_files()[self._cluster.drop_in])
-        with as_postgres():
+        update(self._cluster.drop_in, self._plan_root_files()[self._cluster.drop_in])
+        with acting_as(USER):
             for path, (text, mode) in files.items():
-                _write(path, text, mode)
+                update(path, text, mode)
         remove(self._cluster.stale_drop_in)
-        _systemctl("daemon-reload")
-        _systemctl("enable", "--quiet", "postgresql")
+        systemctl("daemon-reload")
+        systemctl("enable", "--quiet", "postgresql")
         programs.run("sync", "--file-system", "/etc")
 
     def _restart(self, *, is_in_use: bool) -> None:
@@ -219,16 +207,16 @@ class HostSetup:
         server = self._server
         if self._is_stale:
             self._start("start")
-        with as_postgres():
+        with acting_as(USER):
             self._require_state()
             text = "".join(line for (line,) in server.query(_SETTINGS))
             if _STILL_LISTENS in read_text(self._own_conf):
                 text = text.replace(_LISTEN_EVERYWHERE, _STILL_LISTENS)
-            _write(self._own_conf, text)
+            update(self._own_conf, text)
             server.query("checkpoint", UNIT_TIMEOUT_S)  # which shortens the stop
         self._stop()
         self._start("restart")
-        with as_postgres():
+        with acting_as(USER):
             self._require_state()
             if is_in_use:  # it keeps serving until raftctl takes it over
                 server.promote(os.urandom(16).hex())
@@ -237,7 +225,7 @@ class HostSetup:
         if not os.path.exists(_WAITED_FOR):
             return
         names = read_text(_WAITED_FOR)
-        with as_postgres():
+        with acting_as(USER):
             if self._server.query(_OWN_STANDBY_NAMES) == [[""]]:
                 value = quote(names) if names else "default"
                 self._server.query(f"alter system set synchronous_standby_names = {value}")
@@ -246,7 +234,7 @@ class HostSetup:
 
     def _start(self, verb: str) -> None:
         try:
-            _systemctl(verb, self._cluster.unit)
+            systemctl(verb, self._cluster.unit)
         except RaftctlError:
             raise RaftctlError(f"{self._cluster.unit} has not started; {_SEE_LOG}") from None
 
@@ -255,7 +243,7 @@ class HostSetup:
             raise RaftctlError(f"{self._cluster.unit} has not started; {_SEE_LOG}")
 
     def _stop(self) -> None:
-        with as_postgres():
+        with acting_as(USER):
             self._server.end_writes(lambda: None, is_planned=True)
             self._server.stop()
 
@@ -264,16 +252,20 @@ class HostSetup:
     def release(self, farewell: Farewell) -> None:
         cluster = self._cluster
         if farewell is Farewell.STOP_WAITING:
-            return self._stop_waiting()
-        with as_postgres():
+            self._stop_waiting()
+            return
+        with acting_as(USER):
             origin = read_text(self._origin)
             is_writable = farewell is Farewell.KEEP or (
                 farewell is Farewell.AS_BEFORE and self._was_writable()
             )
         if farewell is Farewell.STOP or (origin == _STALE and farewell is Farewell.AS_BEFORE):
-            _write(cluster.stale_drop_in, layout.render_stale_drop_in(cluster, self._site.service))
-            _systemctl("daemon-reload")
-            _systemctl("stop", cluster.unit)
+            update(
+                cluster.stale_drop_in,
+                render_stale_drop_in(cluster.stale_drop_in, self._site.service, "streaming"),
+            )
+            systemctl("daemon-reload")
+            systemctl("stop", cluster.unit)
             self._stop()
         elif is_writable:
             remove(cluster.stale_drop_in)
@@ -285,58 +277,50 @@ class HostSetup:
         for path in layout.RECIPE_AGENT, layout.RECIPE_STEPS, START_SCRIPT, layout.SITE:
             remove(path)
         programs.run("sync", "--file-system", "/etc")
-        return _systemctl("try-reload-or-restart", cluster.unit)
+        systemctl("try-reload-or-restart", cluster.unit)
 
-    def undo(self, *, is_primary: bool) -> str:
-        """Release the database on the operator's word, and return the outcome."""
-        with as_postgres():
+    def is_primary(self) -> bool:
+        with acting_as(USER):
             state = self._server.await_state(0)
-            sql = "select sender_host from pg_stat_wal_receiver where status = 'streaming'"
-            for (host,) in self._server.query(sql) if state and is_primary else ():
-                raise RaftctlError(f"this is a replica of {host}; run this command there")
-        if is_primary or (state and state.is_primary):
-            self.release(Farewell.KEEP)
-            return "PostgreSQL is writable, and no longer replicates"
-        self.release(Farewell.STOP)
-        return (
-            "PostgreSQL keeps its data, but stays stopped here, because this copy gets no more writes; "
-            f"only if this server was the last primary, run: raftctl {layout.AGENT} undo primary"
-        )
+        return bool(state and state.is_primary)
+
+    def find_source(self) -> str:
+        sql = "select sender_host from pg_stat_wal_receiver where status = 'streaming'"
+        with acting_as(USER):
+            return "".join(host for (host,) in self._server.query(sql)) if self._server.await_state(0) else ""
 
     def _uninstall(self, *, keeps_listening: bool) -> None:
-        with as_postgres():
-            _write(self._control_file, re.sub(f" *{_OPTION}", "", read_text(self._control_file)))
-            _write(self._hba, _OWN_RULE.sub("", read_text(self._hba)), 0o640)
+        with acting_as(USER):
+            update(self._control_file, re.sub(f" *{_OPTION}", "", read_text(self._control_file)))
+            update(self._hba, _OWN_RULE.sub("", read_text(self._hba)), 0o640)
             if (_LISTEN_EVERYWHERE if keeps_listening else _STILL_LISTENS) in read_text(self._own_conf):
-                _write(self._own_conf, _STILL_LISTENS)
+                update(self._own_conf, _STILL_LISTENS)
             else:
                 remove(self._own_conf)
             remove(self._cluster.passfile)
             remove(self._origin)
         remove(self._cluster.drop_in)
-        _systemctl("daemon-reload")
+        systemctl("daemon-reload")
 
     def _make_writable(self) -> None:
         """Unlike a promotion, a plain start keeps the timeline, and so an empty database stays empty."""
-        with as_postgres():
-            state = self._server.await_state(0)
-        if not (state and state.is_primary):
+        if not self.is_primary():
             self._stop()
-            with as_postgres():
+            with acting_as(USER):
                 remove(f"{self._cluster.data}/standby.signal")
             self._start("restart")
-        with as_postgres():
+        with acting_as(USER):
             self._require_state()
             self._server.query("alter system reset primary_conninfo")
             self._server.query(primary.DROP_ROLE)
 
     def _stop_waiting(self) -> None:
         server = self._server
-        with as_postgres():
+        with acting_as(USER):
             if not server.query(r"select where current_setting('synchronous_standby_names') ~ '\*|raftctl'"):
                 return
             names = "".join(value for (value,) in server.query(_OWN_STANDBY_NAMES))
         write_atomic(_WAITED_FOR, os.fsencode(names))
-        with as_postgres():
+        with acting_as(USER):
             server.query("alter system set synchronous_standby_names = ''")
             server.query("select pg_reload_conf()")

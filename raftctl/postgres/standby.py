@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import time
 
+from raftctl.agent import programs
 from raftctl.failover.database.following import NOTHING_SAVED
-from raftctl.postgres import libpq, programs, rules
+from raftctl.postgres import libpq, rules
 from raftctl.postgres.data_directory import PgDirectory
-from raftctl.postgres.programs import UnitControl
 from raftctl.postgres.rules import FollowMethod, PgSource, PgState
 from raftctl.postgres.server import PgServer
+from raftctl.postgres.unit import UnitControl
 from raftctl.util.errors import RaftctlError
 
 _STREAM_S = 3.0

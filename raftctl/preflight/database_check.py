@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 from collections.abc import Iterator
 
@@ -11,7 +10,6 @@ from raftctl.config.schema import NodeConfig, Replication
 from raftctl.failover.database.rules import Verb, parse_position
 from raftctl.failover.database.scheduler import VerbRun
 from raftctl.failover.notify.events import Facts
-from raftctl.postgres import layout
 from raftctl.preflight.site import Hazard, Manager, Site
 from raftctl.resources.database import builtin
 from raftctl.resources.database.driver import prepare_verb
@@ -19,8 +17,6 @@ from raftctl.resources.process import resolve
 from raftctl.util import cgroups
 from raftctl.util.errors import RaftctlError
 from raftctl.util.quantities import SECOND
-
-_SYSTEM_UNIT = re.compile(r"/system\.slice/(?:[^/\s]+\.slice/)*([^/\s]+\.service)")
 
 
 def check_service(site: Site) -> Iterator[str]:
@@ -86,9 +82,9 @@ def check_unit(site: Site) -> Iterator[Hazard]:
 
 def _find_unit(node: NodeConfig, replication: Replication) -> str:
     """Return the system service of the process that `position` names, or "" if there is no evidence."""
-    if replication.is_builtin:
-        cluster = layout.read_site()
-        return cluster.unit if cluster else ""
+    if layout := replication.builtin:
+        prepared = layout.read_site()
+        return prepared.unit if prepared else ""
     script, environment, _ = prepare_verb(node, replication.agent, Facts(), VerbRun(Verb.POSITION))
     argv = resolve(script.argv).argv
     if not argv:
@@ -103,13 +99,6 @@ def _find_unit(node: NodeConfig, replication: Replication) -> str:
             check=False,
         )
         _, pid = parse_position(os.fsdecode(done.stdout).strip().rpartition("\n")[2])
-        return find_system_unit(pid) if pid else ""
+        return cgroups.find_system_unit(pid) if pid else ""
     except (OSError, subprocess.TimeoutExpired):
         return ""  # `status` reports a database that does not answer
-
-
-def find_system_unit(pid: int) -> str:
-    """Return the system service that has the process, or "". Raises `OSError`."""
-    paths = cgroups.read_paths(pid)
-    found = _SYSTEM_UNIT.match(paths.get(cgroups.SYSTEMD_V1) or paths.get(cgroups.UNIFIED, ""))
-    return found[1] if found else ""

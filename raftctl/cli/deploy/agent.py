@@ -65,9 +65,8 @@ def serve() -> None:
             if isinstance(request, TakeSurvey):
                 secret_name = request.secret_name
                 reply = host_state.survey(request.address, secret_name)
-                reply = (
-                    reply._replace(password=host_state.read_password()) if request.wants_password else reply
-                )
+                if request.wants_password:
+                    reply = reply._replace(password=host_state.read_password(request.wants_password))
             elif isinstance(request, Stage):
                 staged = host_check.stage(request, secret_name)
                 reply = staged.change

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Callable, TypeVar
 
+from raftctl.agent.files import AgentLayout
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.deploy import databases, plan, reverts
@@ -29,7 +30,7 @@ from raftctl.cli.deploy.messages import (
 )
 from raftctl.cli.deploy.plan import AllChanges, AllFacts, DeployStep
 from raftctl.cli.deploy.session import AgentSession, OwnProgram
-from raftctl.postgres.layout import PASSWORD_FILE
+from raftctl.config.builtin_agents import AGENTS
 from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError, join_clauses
 from raftctl.util.exit_status import DONE
 from raftctl.version import __version__
@@ -120,7 +121,7 @@ class _Deployment:
         self._secret = SiteSecret(site, skipped, is_dry_run=options.dry_run)
         self._has_steps = False
         self._first_primary = ""
-        self._unsaved_password: tuple[str, bytes] | None = None  # its description and content
+        self._unsaved_password: tuple[str, AgentLayout, bytes] | None = None  # its description and content
 
     def run(self) -> None:
         with _adding(_UNCHANGED):
@@ -155,20 +156,20 @@ class _Deployment:
             )
 
     def _choose_password(self, facts: AllFacts) -> None:
-        if self._site.lacks_password:
-            held = databases.find_password(facts, self._site.servers)
+        if layout := AGENTS.get(self._site.lacks_password):
+            held = databases.find_password(facts, self._site.servers, layout.PASSWORD_FILE)
             content = held or f"{os.urandom(16).hex()}\n".encode()
-            self._unsaved_password = "the servers' password" if held else "a new password", content
-            self._site = read_directory(self._site.path, content)
+            self._unsaved_password = "the servers' password" if held else "a new password", layout, content
+            self._site = read_directory(self._site.path, {layout.PASSWORD_FILE: SiteFile(content)})
 
     def _save_password(self) -> None:
         if self._unsaved_password:
-            what, content = self._unsaved_password
-            path = os.path.join(self._site.path, PASSWORD_FILE)
+            what, layout, content = self._unsaved_password
+            path = os.path.join(self._site.path, layout.PASSWORD_FILE)
             if not self._options.dry_run:
                 output.write_file(path, content)
             verb = "would save" if self._options.dry_run else "saved"
-            output.report(f"{verb} {what} for replication as {path}; keep it private, and out of git")
+            output.report(f"{verb} {what} for {layout.TITLE} as {path}; keep it private, and out of git")
         self._unsaved_password = None
 
     def _connect(self) -> None:
@@ -188,7 +189,11 @@ class _Deployment:
 
     def _survey(self) -> AllFacts:
         asks = {
-            host: TakeSurvey(self._site.addresses[host], self._site.secret_name, self._site.lacks_password)
+            host: TakeSurvey(
+                self._site.addresses[host],
+                self._site.secret_name,
+                self._site.lacks_password if host in self._site.servers else "",
+            )
             for host in self._sessions
         }
         facts = _on_all(asks, lambda host: self._call(host, request=asks[host], reply=HostSurvey))

@@ -6,21 +6,20 @@ from collections.abc import Iterator, Sequence
 
 from raftctl.cli.deploy.plan import AllChanges, AllFacts
 from raftctl.failover.database.agent_protocol import DatabasePlan
-from raftctl.postgres.layout import PASSWORD_FILE
 from raftctl.util.errors import UsageError
 
 
-def find_password(facts: AllFacts, servers: Sequence[str]) -> bytes:
+def find_password(facts: AllFacts, servers: Sequence[str], file: str) -> bytes:
     """Return the password that the `servers` have, or b"" if a new one locks nobody out."""
     held = {host: facts[host].password for host in servers if host in facts and facts[host].password}
     if len(set(held.values())) > 1:
         raise UsageError(
-            f"{', '.join(held)} have different passwords for replication",
-            hint=f"put the one to keep in {PASSWORD_FILE}, and add --overwrite",
+            f"{', '.join(held)} have different passwords for their databases",
+            hint=f"put the one to keep in {file}, and add --overwrite",
         )
     if not held and (skipped := [host for host in servers if host not in facts]):
         raise UsageError(
-            f"{PASSWORD_FILE} is missing, and {', '.join(skipped)} may have one", hint="do not skip a server"
+            f"{file} is missing, and {', '.join(skipped)} may have one", hint="do not skip a server"
         )
     return next(iter(held.values()), b"")
 
@@ -38,9 +37,7 @@ def check(changes: AllChanges, servers: Sequence[str]) -> None:
     for name in next((plan.shared for plan in plans.values() if not plan.is_prepared), ()):
         if len({plan.shared[name] for plan in plans.values()} - {""}) > 1:
             values = ", ".join(f"{plan.shared[name]} on {host}" for host, plan in plans.items())
-            raise UsageError(
-                f"the databases differ in their {name}: {values}", hint="see: raftctl help streaming"
-            )
+            raise UsageError(f"the databases differ in their {name}: {values}", hint="make them equal first")
 
 
 def find_first_primary(changes: AllChanges) -> str:

@@ -15,7 +15,6 @@ from raftctl.config.json_file import read_object, read_regular
 from raftctl.config.loader import load_elsewhere
 from raftctl.config.schema import NodeConfig, OnWitness
 from raftctl.config.spelling import fold
-from raftctl.postgres.layout import AGENT, PASSWORD_FILE
 from raftctl.util.errors import UsageError, not_none
 from raftctl.util.fs import reason
 
@@ -37,7 +36,7 @@ class SiteDirectory(NamedTuple):
     witnesses: dict[str, bytes]  # the config.json from which a witness's own was derived
     secret_name: str  # "" if the configuration keeps its secret elsewhere
     needs_secret: bool
-    lacks_password: bool = False  # the servers have a built-in agent, and no file with its password
+    lacks_password: str = ""  # the servers' built-in agent, if they have no file with its password
 
     @property
     def servers(self) -> list[str]:
@@ -48,7 +47,7 @@ class SiteDirectory(NamedTuple):
         return os.path.join(self.path, self.secret_name)
 
 
-def read_directory(path: str, password: bytes = b"") -> SiteDirectory:
+def read_directory(path: str, added: dict[str, SiteFile] | None = None) -> SiteDirectory:
     """Read the directory as if it had the file with that `password`, if given. Raises `UsageError`."""
     config = os.path.join(path, CONFIG)
     if not os.path.isfile(config):
@@ -65,7 +64,7 @@ def read_directory(path: str, password: bytes = b"") -> SiteDirectory:
     secret_name = "" if secret_name.startswith("../") else secret_name
     found = _read_files(path)
     found.pop(secret_name, None)
-    found.update({PASSWORD_FILE: SiteFile(password)} if password else {})
+    found.update(added or {})
     for name in found:
         host, _, own = name.removeprefix(_HOSTS).partition("/")
         if name.startswith(_HOSTS) and (host.lower() not in addresses or not own):
@@ -81,14 +80,13 @@ def read_directory(path: str, password: bytes = b"") -> SiteDirectory:
         {host: original for host, (_, _, original) in chosen.items() if original},
         secret_name,
         needs_secret=bool(secret_name) and ("secretfile" in keys or not keys.get("insecure")),
-        lacks_password=any(_lacks_password(node, files) for node, files, _ in chosen.values()),
+        lacks_password=max(_lacks_password(node, files) for node, files, _ in chosen.values()),
     )
 
 
-def _lacks_password(node: NodeConfig, files: dict[str, SiteFile]) -> bool:
-    return (
-        bool(node.replication and node.replication.is_builtin) and not {PASSWORD_FILE, AGENT} & files.keys()
-    )
+def _lacks_password(node: NodeConfig, files: dict[str, SiteFile]) -> str:
+    layout = node.replication.builtin if node.replication else None
+    return layout.AGENT if layout and not {layout.PASSWORD_FILE, layout.AGENT} & files.keys() else ""
 
 
 def _read_files(top: str) -> dict[str, SiteFile]:

@@ -21,11 +21,11 @@ from raftctl.cli.deploy.reverts import DeployedParts
 from raftctl.cli.install import pyz, rolling_restart
 from raftctl.cli.install.svcinstall import PACKAGED_PROGRAM
 from raftctl.config import installed_unit
+from raftctl.config.builtin_agents import AGENTS
 from raftctl.config.locate import DEFAULT_CONFIG, DEPLOY_RECORD, SYSTEM_DATA
 from raftctl.config.schema import Config
 from raftctl.observe.report import StatusReply
 from raftctl.observe.restart_recovery import find_sole_host
-from raftctl.postgres.layout import PASSWORD_FILE
 from raftctl.resources.database import builtin
 from raftctl.storage.datadir import read_identity
 from raftctl.storage.disk_io import SYSTEM
@@ -88,11 +88,11 @@ def read_file(name: str) -> SiteFile | None:
         return None
 
 
-def read_password() -> bytes:
-    """Return the file with the password for replication. A prepared database may have the only copy."""
-    if file := read_file(PASSWORD_FILE):
+def read_password(agent: str) -> bytes:
+    """Return the file with the password of a built-in `agent`. Its database may have the only copy."""
+    if file := read_file(AGENTS[agent].PASSWORD_FILE):
         return file.content
-    password = builtin.read_password()
+    password = builtin.read_password(AGENTS[agent])
     return password and password + b"\n"
 
 

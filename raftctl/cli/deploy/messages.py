@@ -24,7 +24,7 @@ class TakeSurvey(NamedTuple):
 
     address: str
     secret_name: str
-    wants_password: bool = False
+    wants_password: str = ""  # of this built-in agent
 
 
 class HostSurvey(NamedTuple):

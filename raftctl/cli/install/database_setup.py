@@ -9,8 +9,10 @@ from __future__ import annotations
 import functools
 from typing import Callable, NamedTuple
 
+from raftctl.agent.files import read_bytes
 from raftctl.cli import output
 from raftctl.cli.install import database_edit
+from raftctl.config import builtin_agents
 from raftctl.config.pending import PendingChanges
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.database.agent_protocol import Farewell
@@ -18,14 +20,13 @@ from raftctl.failover.database.rules import AgentKind
 from raftctl.failover.model import DATABASE
 from raftctl.observe.problems import join_names
 from raftctl.observe.report import StatusReply
-from raftctl.postgres import layout
 from raftctl.resources.database import builtin, local_data
 from raftctl.util.errors import RaftctlError, UsageError
 
 _OUTCOMES = {
-    Farewell.KEEP: "PostgreSQL {} writable here, and wait for no replica",
-    Farewell.STOP: "PostgreSQL {} stopped here, because this copy gets no more writes; the host is drained",
-    Farewell.AS_BEFORE: "PostgreSQL {} as it was before replication",
+    Farewell.KEEP: "the database {} writable here, and wait for no replica",
+    Farewell.STOP: "the database {} stopped here, because this copy gets no more writes; the host is drained",
+    Farewell.AS_BEFORE: "the database {} as it was before replication",
 }
 
 
@@ -68,9 +69,10 @@ def has_followed(node: NodeConfig) -> bool:
 
 def is_abandoned(node: NodeConfig) -> bool:
     """Return True if this service has prepared the database for a key that it has lost again, unused."""
-    if node.replication or not node.priority or not layout.find_prepared(node.service_name):
-        return False
-    return not (layout.read_bytes(layout.RECIPE_AGENT) or has_followed(node))
+    layout = (
+        None if node.replication or not node.priority else builtin_agents.find_prepared(node.service_name)
+    )
+    return bool(layout and not (read_bytes(layout.RECIPE_AGENT) or has_followed(node)))
 
 
 def is_running_builtin(status: StatusReply) -> bool:
@@ -81,7 +83,7 @@ def is_running_builtin(status: StatusReply) -> bool:
 def is_removed(edited: NodeConfig, status: StatusReply) -> bool:
     """Return True if the daemon runs a built-in agent that this server's file no longer has."""
     return bool(
-        edited.priority and not edited.replication and is_running_builtin(status) and layout.read_site()
+        edited.priority and not edited.replication and is_running_builtin(status) and builtin.find_installed()
     )
 
 
@@ -131,6 +133,7 @@ def release(node: NodeConfig, farewell: Farewell) -> None:
 
 def refuse_restart(node: NodeConfig, changes: PendingChanges, status: StatusReply) -> None:
     """Raise `RaftctlError` if only `apply` can do what a restart with the edited file needs."""
-    is_unprepared = uses_builtin(node) and not layout.read_site()
+    layout = node.replication.builtin if node.replication else None
+    is_unprepared = layout and not layout.read_site()
     if DATABASE in changes.restart and (is_unprepared or is_removed(node, status)):
         raise RaftctlError('the edit of "replication" also changes the database', hint="run: raftctl apply")

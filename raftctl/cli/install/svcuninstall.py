@@ -22,6 +22,7 @@ from raftctl.cli.install.systemd_host import (
     run_systemctl,
 )
 from raftctl.client import Selection
+from raftctl.config import builtin_agents
 from raftctl.config.installed_unit import (
     data_dirs_of,
     origin_of,
@@ -31,7 +32,6 @@ from raftctl.config.installed_unit import (
 )
 from raftctl.failover.causes import describe
 from raftctl.failover.journal import peek_journal
-from raftctl.postgres import layout
 from raftctl.resources import emergency
 from raftctl.resources.systemd import dropins, freezer
 from raftctl.resources.systemd.systemctl import find_linked_file
@@ -92,8 +92,8 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
         _uninstall(host, name)
         for path in _find_data(text):
             first_install.forget(path)
-        if not host.for_user and layout.find_prepared(name.removesuffix(".service")):
-            output.report("PostgreSQL stays read-only; to end that, see: raftctl help uninstall")
+        if not host.for_user and (layout := builtin_agents.find_prepared(name.removesuffix(".service"))):
+            output.report(f"{layout.TITLE} stays read-only; to end that, see: raftctl help uninstall")
     if host.share and not read_units(host.units):
         extras.remove(host, host.share)
     output.report(

@@ -22,6 +22,8 @@ class FindingKind(enum.Enum):
     SETTINGS = "settings"
     UNUSABLE = "unusable_databases"
     UNHEARD = "unheard_addresses"
+    USERS = "users"
+    COMMANDS = "commands"
 
 
 # The values of "acceptLoss".
@@ -47,7 +49,15 @@ _WORDING = {
     ),
     FindingKind.SETTINGS: (
         "the database differs from the primary{host} in {}",
-        "make the change on each server, also one of ALTER SYSTEM, and reload or restart PostgreSQL",
+        "make the change on each server, also one of ALTER SYSTEM or CONFIG SET, and put it into effect",
+    ),
+    FindingKind.USERS: (
+        "a switchover would lock out the users {}, which are not as on the primary{host}",
+        "run ACL SETUSER on each server, and then ACL SAVE or CONFIG REWRITE",
+    ),
+    FindingKind.COMMANDS: (
+        "raftctl needs the commands {}, which are renamed or forbidden",
+        "remove their rename-command lines, and allow them for the user default",
     ),
     FindingKind.UNUSABLE: (
         "PostgreSQL accepts no connection to {}",

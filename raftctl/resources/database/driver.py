@@ -8,6 +8,7 @@ import os
 import time
 from typing import Callable
 
+from raftctl.config.builtin_agents import AGENTS
 from raftctl.config.schema import NodeConfig, Replication
 from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall
 from raftctl.failover.database.following import NOTHING_SAVED, LocalData
@@ -23,7 +24,6 @@ from raftctl.failover.database.scheduler import (
 )
 from raftctl.failover.model import DATABASE, AgentMode, Call, Exited, Now, Script, Spawned
 from raftctl.failover.notify.events import Facts, HookInput
-from raftctl.postgres import layout
 from raftctl.resources.context import NodeContext
 from raftctl.resources.database import builtin
 from raftctl.resources.database.local_data import DatabaseFile
@@ -57,13 +57,13 @@ def prepare_verb(
         "RAFTCTL_PLANNED": "1" if run.is_planned else "",
     }
     arguments = [run.verb.value, parse(run.source).host] if run.verb is Verb.FOLLOW else [run.verb.value]
-    command = builtin.command() if builtin.is_builtin(node, agent) else agent.argv
+    command = builtin.command(agent) if builtin.is_builtin(node, agent) else agent.argv
     script = Script((*command, *arguments), _TIMEOUTS_NS.get(run.verb, agent.timeout_ns))
     return script, environment, document
 
 
 def _classify(replication: Replication | None) -> AgentKind:
-    if replication is None or os.path.basename(replication.agent.argv[0]) != layout.AGENT:
+    if replication is None or os.path.basename(replication.agent.argv[0]) not in AGENTS:
         return AgentKind.OTHER
     return AgentKind.BUILTIN if replication.is_builtin else AgentKind.CUSTOM
 
@@ -221,29 +221,33 @@ class DatabaseDriver(Driver):
     def _run(self, run: VerbRun) -> None:
         config = self._context.config
         is_controlled = self.scheduler.phase is not DatabasePhase.STANDBY
-        agent = not_none(self._call).resource.start if is_controlled else not_none(config.replication).agent
+        agent = not_none(
+            not_none(self._call).resource.start if is_controlled else not_none(config.replication).agent
+        )
         make: Callable[..., HookProcess] = HookRunner.process_type
-        if run.verb not in (Verb.SAVE, Verb.FOLLOW) and builtin.is_builtin(config, not_none(agent)):
+        if run.verb not in (Verb.SAVE, Verb.FOLLOW) and builtin.is_builtin(config, agent):
             number = next(self._numbers)
             site = builtin.describe_site(config)
             call = AgentCall(number, run.verb.value, run.promotion, run.is_planned, self.scheduler.poll, site)
-            make = functools.partial(ResidentCall, self._find_agent, call, self._answered)
-            script = Script((layout.AGENT,), _TIMEOUTS_NS.get(run.verb, not_none(agent).timeout_ns))
+            make = functools.partial(ResidentCall, lambda: self._find_agent(agent), call, self._answered)
+            script = Script(agent.argv, _TIMEOUTS_NS.get(run.verb, agent.timeout_ns))
             environment: dict[str, str] = {}
             document: HookInput | str = ""
         else:
-            script, environment, document = prepare_verb(config, not_none(agent), self._lease.facts, run)
+            script, environment, document = prepare_verb(config, agent, self._lease.facts, run)
         if run.verb is Verb.POSITION:
             self._start_poll(make, script, environment, document)
             return
         on_spawn = self._spawned if run.verb is Verb.PROMOTE else None
         self._runner.start(run.verb.value, script, environment, document, self._explain(run), on_spawn, make)
 
-    def _find_agent(self) -> ResidentAgent:
-        if not (self._agents and self._agents[-1].is_usable):
-            self._agents.append(
-                ResidentAgent(self._loop, functools.partial(self._context.log.info, "[Agent] %s"))
-            )
+    def _find_agent(self, agent: Script) -> ResidentAgent:
+        command = builtin.command(agent)
+        if not (self._agents and self._agents[-1].is_usable and self._agents[-1].command == command):
+            for each in self._agents:
+                each.kill()
+            log = functools.partial(self._context.log.info, "[Agent] %s")
+            self._agents.append(ResidentAgent(self._loop, command, log))
         return self._agents[-1]
 
     def _answered(self, answer: AgentAnswer) -> None:

@@ -19,7 +19,6 @@ from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall
 from raftctl.failover.database.rules import Verb
 from raftctl.failover.database.scheduler import POSITION_TIMEOUT_NS
 from raftctl.failover.notify.events import HookInput
-from raftctl.resources.database import builtin
 from raftctl.resources.environment import inherited_environment
 from raftctl.resources.output import Output, shown_line
 from raftctl.resources.process import HookProcess, Outcome, exit_text
@@ -32,10 +31,11 @@ from raftctl.util.process_id import Group
 class ResidentAgent:
     """One process. Runs on the event loop. `calls` are those that it has not answered."""
 
-    def __init__(self, loop: Loop, on_line: Callable[[str], None]) -> None:
+    def __init__(self, loop: Loop, command: Sequence[str], on_line: Callable[[str], None]) -> None:
         """Raises `OSError`."""
         self._loop = loop
         self._on_line = on_line
+        self.command = command
         self._received = b""
         self._line = ""
         self.calls: dict[int, ResidentCall] = {}
@@ -47,7 +47,7 @@ class ResidentAgent:
             undo.callback(self._close_files)
             # Only sh is executed here, because the program's file system may hang.
             self._process = subprocess.Popen(
-                ["/bin/sh", "-c", 'exec "$@"', "raftctl", *builtin.command(), "serve"],
+                ["/bin/sh", "-c", 'exec "$@"', "raftctl", *command, "serve"],
                 stdin=theirs.fileno(),
                 stdout=theirs.fileno(),
                 stderr=errors,

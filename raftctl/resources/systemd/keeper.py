@@ -92,7 +92,7 @@ def start_command(service_name: str, directory: str, data_dir: str) -> tuple[str
 def demote_script(node: NodeConfig, agent: Script) -> str:
     """Return a shell script that runs `demote` as the supervisor would. May block on the agent's disk."""
     if builtin.is_builtin(node, agent):
-        return builtin.render_demotion()
+        return builtin.render_demotions(os.path.dirname(node.path))[os.path.basename(agent.argv[0])]
     script, environment, document = prepare_verb(
         node, agent, Facts().without_leader(LEASE_EXPIRED_TEXT), VerbRun(Verb.DEMOTE)
     )
@@ -123,7 +123,7 @@ class KeeperUnit:
         self._file = LeaseFile(context.config)
         self._pipe = os.path.join(self._file.directory, "alive")
         self._script = read_script()  # now, because an upgrade may replace the program's file
-        builtin.render_demotion()
+        builtin.render_demotions(os.path.dirname(context.config.path))
         self._is_root_service = is_root_service(context.config)
         self._is_current = False  # whether the running keeper is known to have `_script`
         self._timer = Timer()

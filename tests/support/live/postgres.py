@@ -25,10 +25,13 @@ from typing import NamedTuple
 
 import pytest
 
+from raftctl.agent import programs
+from raftctl.agent.files import read_text
 from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall, AgentSite
-from raftctl.postgres import libpq, primary, programs
-from raftctl.postgres.layout import PgCluster, read_text
+from raftctl.postgres import libpq, primary
+from raftctl.postgres.layout import PgCluster
 from raftctl.util import codec
+from raftctl.util.installation import read_resource
 from support.live.cluster import NEVER_S, TOP, WAIT_TIMEOUT_S, free_ports, wait_for
 
 SEGMENT_BYTES = 1 << 20
@@ -443,7 +446,9 @@ class PgSite:
         (root / "programs").mkdir()
         (root / "programs" / self.version).symlink_to(prefix)
         script = root / "start.sh"
-        script.write_text(programs.read_script("start.sh").replace("/usr/lib/postgresql", f"{root}/programs"))
+        script.write_text(
+            read_resource("postgres/start.sh").decode().replace("/usr/lib/postgresql", f"{root}/programs")
+        )
         script.chmod(0o700)
         self.give(root / "programs", script)
         self.hosts = PgHost(self, "a", "127.0.0.2"), PgHost(self, "b", "127.0.0.3")

@@ -8,12 +8,13 @@ import json
 import os
 import signal
 import sys
-import threading
 import traceback
 
-from raftctl.postgres import inspection, libpq, main, programs, server, standby
+from raftctl.agent import programs, verbs
+from raftctl.postgres import inspection, libpq, main, server, standby
 from raftctl.postgres.layout import PgCluster
 from raftctl.postgres.server import PgServer
+from raftctl.postgres.unit import UnitControl
 from raftctl.util.errors import RaftctlError
 
 
@@ -43,11 +44,11 @@ def kill_at(step):
         elif event == "os.mkdir" and not (os.path.lexists(arguments[0]) or "/pg_" in arguments[0]):
             count_step(event, arguments[0])
 
-    def order(self, word, original=programs.UnitControl.order):
+    def order(self, word, original=UnitControl.order):
         count_step(word)
         return original(self, word)
 
-    programs.UnitControl.order = order
+    UnitControl.order = order
     sys.addaudithook(audit)
 
 
@@ -61,9 +62,9 @@ def extend_timeouts():
 def start_agent(request):
     os.environ.update(request["environment"])
     cluster = PgCluster(*request["cluster"])
-    agent = main.PostgresAgent(PgServer(cluster), programs.UnitControl(cluster.unit, request["lock"]))
+    agent = main.PostgresAgent(PgServer(cluster), UnitControl(cluster.unit, request["lock"]))
     if os.geteuid() == 0:
-        programs.become_postgres()
+        programs.become("postgres")
     return agent
 
 
@@ -94,8 +95,7 @@ def launch():
         if request["arguments"] == ["serve"]:
             inspection.TICK_S = inspection.ROUND_S = 0.1
             inspection._DUTY_CYCLE = 5
-            threading.excepthook = main.exit_on_thread_error
-            start_agent(request).serve(main.read_calls())
+            start_agent(request).serve(verbs.read_calls())
             os._exit(0)
         if child := os.fork():
             print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)

@@ -1,39 +1,30 @@
-"""Runs programs as postgres, and operates the database's unit through a shell that has stayed root."""
+"""Runs programs, and acts as the database's user."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import pwd
-import select
 import subprocess
-import threading
 from collections.abc import Iterator, Sequence
 
 from raftctl.util.errors import RaftctlError, not_none
-from raftctl.util.installation import read_resource
 
-# Debian's unit allows an hour for a stop.
-UNIT_TIMEOUT_S = 3600.0
 ENVIRONMENT = {"PATH": "/usr/bin:/bin", "LC_ALL": "C"}
 
 
-def read_script(name: str) -> str:
-    return read_resource(f"postgres/{name}").decode()
-
-
-def become_postgres() -> None:
+def become(name: str) -> None:
     """Give up root permanently. The program's own files may be unreadable afterward."""
-    user = pwd.getpwnam("postgres")
+    user = pwd.getpwnam(name)
     os.initgroups(user.pw_name, user.pw_gid)
     os.setgid(user.pw_gid)
     os.setuid(user.pw_uid)
 
 
 @contextlib.contextmanager
-def as_postgres() -> Iterator[None]:
-    """Act as postgres during the block, because that user could replace its files with links."""
-    user = pwd.getpwnam("postgres")
+def acting_as(name: str) -> Iterator[None]:
+    """Act as a user during the block, because that user could replace its files with links."""
+    user = pwd.getpwnam(name)
     os.initgroups(user.pw_name, user.pw_gid)
     os.setegid(user.pw_gid)
     os.seteuid(user.pw_uid)
@@ -78,30 +69,5 @@ def run(*argv: str) -> list[str]:
     return list(read_lines(*argv))
 
 
-class UnitControl:
-    """Create it as root. Thread-safe."""
-
-    def __init__(self, unit: str, lock: str) -> None:
-        self._unit = unit
-        self._lock = threading.Lock()
-        self._shell = subprocess.Popen(
-            ["/bin/sh", "-c", read_script("unit.sh"), "raftctl", unit, lock],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            bufsize=0,
-        )
-
-    def order(self, word: str) -> bool:
-        """Carry out an order of `unit.sh`, and return whether it has succeeded. Raises `OSError`."""
-        answers = not_none(self._shell.stdout)
-        with self._lock:
-            not_none(self._shell.stdin).write(f"{word}\n".encode())
-            return bool(select.select([answers], [], [], UNIT_TIMEOUT_S)[0]) and answers.readline() == b"0\n"
-
-    @contextlib.contextmanager
-    def held(self) -> Iterator[None]:
-        """Keep the unit stopped during the block. It then starts again, which this does not wait for."""
-        if not self.order("hold"):
-            raise RaftctlError(f"cannot stop {self._unit}")
-        yield  # after an error, the exit of this process releases it
-        self.order("release")
+def systemctl(*arguments: str) -> str:
+    return "\n".join(run("systemctl", *arguments))

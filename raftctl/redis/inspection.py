@@ -1,0 +1,108 @@
+"""A thread beside the verbs, which finds what `status` must report.
+
+A replica compares itself with its primary directly, so no setting's value passes through raftctl.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+
+from raftctl.failover.database.findings import DatabaseFinding, FindingKind, summarize
+from raftctl.redis import rules
+from raftctl.redis.connection import RedisConnection
+from raftctl.redis.rules import Info, Users
+from raftctl.redis.server import TIMEOUT_S, RedisServer
+from raftctl.util.errors import RaftctlError, not_none
+
+TICK_S = 2.0
+ROUND_S = 10.0
+
+
+class Inspector:
+    """The polls call `observe`, and nothing is inspected while they find no server.
+
+    `primary_limit` is the last maxmemory that was seen on a primary, which outlasts that primary.
+    """
+
+    def __init__(self, server: RedisServer) -> None:
+        self._server = server
+        self._seen: tuple[Info, Users] | None = None
+        self._run = ("", "")  # the server's process and its role
+        self._found: dict[FindingKind, list[str]] = {}
+        self.primary_limit: int | None = None
+        # Only the thread uses the rest.
+        self._source: tuple[tuple[str, ...], RedisConnection, str] | None = None
+        self._settings: list[str] = []
+        self._error = ""
+        threading.Thread(target=self._work, name="inspection", daemon=True).start()
+
+    def observe(self, info: Info, users: Users | None = None) -> tuple[DatabaseFinding, ...]:
+        if self._run != (info["process_id"], info["role"]):
+            self._run = info["process_id"], info["role"]
+            self._found = {}
+        self._seen = (info, users) if users else None
+        return tuple(summarize(kind, names) for kind, names in self._found.copy().items() if names)
+
+    def _work(self) -> None:
+        round_at_s = 0.0
+        while True:
+            time.sleep(TICK_S)
+            found = self._found  # a poll replaces it if the server's role changes meanwhile
+            seen, self._seen = self._seen, None
+            if not seen:
+                continue
+            # What is reported must end soon after its repair.
+            is_round = not found or any(found.values()) or time.monotonic() >= round_at_s
+            round_at_s = time.monotonic() + ROUND_S - TICK_S / 2 if is_round else round_at_s
+            try:
+                self._inspect(*seen, found, is_round=is_round)
+            except (RaftctlError, OSError) as error:
+                self._disconnect()
+                if str(error) != self._error and not isinstance(error, (ConnectionError, FileNotFoundError)):
+                    print(f"cannot inspect the database: {error}", file=sys.stderr, flush=True)
+                self._error = str(error)
+
+    def _inspect(
+        self, info: Info, users: Users, found: dict[FindingKind, list[str]], *, is_round: bool
+    ) -> None:
+        if is_round:
+            found[FindingKind.COMMANDS] = self._server.find_missing_commands()
+        if info["role"] == "master" and is_round:
+            self.primary_limit = int(self._server.read_setting("maxmemory"))
+        # While the link is down, anyone on that host could be listening for the password.
+        if info.get("master_link_status") != "up":
+            self._disconnect()
+            return
+        key = info["master_host"], info["master_port"], info["master_replid"]
+        if not self._source or self._source[0] != key:
+            self._connect(key)
+            is_round = True
+        _, source, version = not_none(self._source)
+        lines, reply = source.ask_all(("ACL", "LIST"), ("CONFIG", "GET", "*" if is_round else "maxmemory"))
+        theirs = dict(zip(reply[::2], reply[1::2]))
+        self.primary_limit = int(theirs["maxmemory"])
+        if is_round:
+            self._settings = rules.find_differences(self._server.read_settings("*"), theirs)
+        locked, other = rules.compare_users(
+            users, rules.parse_users(lines), is_same_version=version == _find_version(info)
+        )
+        found[FindingKind.USERS] = locked
+        found[FindingKind.SETTINGS] = [*self._settings, *(f"the user {name}" for name in other)]
+
+    def _connect(self, key: tuple[str, str, str]) -> None:
+        self._disconnect()
+        source = RedisConnection((key[0], int(key[1])), TIMEOUT_S)
+        self._source = key, source, ""
+        _, text = source.ask_all(("AUTH", "default", self._server.password), ("INFO", "server"))
+        self._source = key, source, _find_version(rules.parse_info(text))
+
+    def _disconnect(self) -> None:
+        if self._source:
+            self._source[1].close()
+        self._source = None
+
+
+def _find_version(info: Info) -> str:
+    return f"{info.get('valkey_version', '').rpartition('.')[0]} {info['redis_version'].rpartition('.')[0]}"

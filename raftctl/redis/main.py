@@ -1,0 +1,114 @@
+"""`raftctl redis-agent`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import time
+from typing import Callable
+
+from raftctl.agent import files, programs
+from raftctl.agent.command import AgentCommand
+from raftctl.agent.verbs import DatabaseAgent
+from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall, AgentSite
+from raftctl.redis import checks, layout, setup
+from raftctl.redis.inspection import Inspector
+from raftctl.redis.server import LONG_S, READ_ONLY, RedisServer
+from raftctl.util.errors import RaftctlError, not_none
+from raftctl.util.fs import sync_directory
+
+COPIES = "/var/backups"
+
+
+def _require_room(directory: str, size: int) -> None:
+    if shutil.disk_usage(directory).free <= size:
+        raise RaftctlError(f"{directory} has no room for a copy of {(size >> 20) + 1} MiB")
+
+
+class RedisAgent(DatabaseAgent):
+    """Only `save` stays root, for `COPIES`. It reaches the server and its files within `as_user`."""
+
+    def __init__(
+        self,
+        server: RedisServer,
+        as_user: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+    ) -> None:
+        self._server = server
+        self._as_user = as_user
+        self._inspector: Inspector | None = None
+
+    def start_inspection(self) -> None:
+        self._inspector = Inspector(self._server)
+
+    def answer(self, call: AgentCall) -> AgentAnswer:
+        server = self._server
+        inspector = self._inspector
+        if call.verb == "demote":
+            return AgentAnswer(call.number, server.demote(is_planned=call.is_planned))
+        users = None
+        if call.verb == "promote":
+            info = server.promote(call.promotion, inspector.primary_limit if inspector else None)
+        else:
+            info, users = server.poll()
+        line = server.describe(info)
+        return AgentAnswer(call.number, line, findings=inspector.observe(info, users) if inspector else ())
+
+    def follow(self, source: str, promotion: str, *, may_discard: bool) -> None:
+        self._server.poll()  # which finds the password in effect
+        self._server.follow(source, promotion)
+
+    def save(self, source: str) -> str:
+        server = self._server
+        partial = f"{COPIES}/redis.partial"
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(files.remove_file, partial)
+            files.remove_file(partial)
+            with self._as_user():
+                server.ask(*READ_ONLY)
+                size = int(server.read_info().get("aof_current_size", 0))
+                settings = server.read_settings("dir", "dbfilename")
+                _require_room(settings["dir"], size)
+            _require_room(COPIES, size)
+            print("writing a snapshot", flush=True)
+            with self._as_user():
+                while server.read_info(LONG_S)["rdb_bgsave_in_progress"] != "0":
+                    time.sleep(0.2)
+                server.ask("SAVE", timeout_s=LONG_S)
+                snapshot = cleanup.enter_context(open("{dir}/{dbfilename}".format_map(settings), "rb"))
+            print("copying the snapshot", flush=True)
+            with open(partial, "xb") as copy:
+                shutil.copyfileobj(snapshot, copy)
+                copy.flush()
+                os.fsync(copy.fileno())
+            path = f"{COPIES}/redis-{time.strftime('%Y%m%dT%H%M%S')}.{time.time_ns() % 10**9:09}.rdb"
+            os.rename(partial, path)
+        sync_directory(COPIES)
+        return path
+
+
+class RedisCommand(AgentCommand):
+    layout = layout
+
+    def start(self, verb: str) -> RedisAgent:
+        site = not_none(layout.read_site())
+        server = RedisServer(
+            site, site.socket, files.read_password_file(f"/etc/raftctl/{layout.PASSWORD_FILE}")
+        )
+        if verb == "save":
+            return RedisAgent(server, lambda: programs.acting_as(site.product))
+        "".encode("idna")  # a lookup would import this later
+        programs.become(site.product)
+        return RedisAgent(server)
+
+    def open_setup(self, site: AgentSite) -> setup.HostSetup:
+        return setup.HostSetup(site)
+
+    def read_password(self) -> str:
+        return checks.find_password(checks.find_site())
+
+    def find_stale(self) -> str:
+        return next(iter(files.find_drop_ins(layout.UNIT_NAMES, files.STALE_FILE)), "")
+
+
+main = RedisCommand().main
