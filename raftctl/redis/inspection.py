@@ -6,12 +6,11 @@ A replica compares itself with its primary directly, so no setting's value passe
 from __future__ import annotations
 
 import sys
-import threading
 import time
 
 from raftctl.failover.database.findings import DatabaseFinding, FindingKind, summarize
 from raftctl.redis import rules
-from raftctl.redis.connection import RedisConnection
+from raftctl.redis.connection import RedisConnection, ReplyError
 from raftctl.redis.rules import Info, Users
 from raftctl.redis.server import TIMEOUT_S, RedisServer
 from raftctl.util.errors import RaftctlError, not_none
@@ -36,33 +35,37 @@ class Inspector:
         self._source: tuple[tuple[str, ...], RedisConnection, str] | None = None
         self._settings: list[str] = []
         self._error = ""
-        threading.Thread(target=self._work, name="inspection", daemon=True).start()
+        self._round_at_s = 0.0
 
     def observe(self, info: Info, users: Users | None = None) -> tuple[DatabaseFinding, ...]:
         if self._run != (info["process_id"], info["role"]):
             self._run = info["process_id"], info["role"]
             self._found = {}
-        self._seen = (info, users) if users else None
+        self._seen = (info, users) if users is not None else None
         return tuple(summarize(kind, names) for kind, names in self._found.copy().items() if names)
 
-    def _work(self) -> None:
-        round_at_s = 0.0
+    def work(self) -> None:
         while True:
             time.sleep(TICK_S)
-            found = self._found  # a poll replaces it if the server's role changes meanwhile
-            seen, self._seen = self._seen, None
-            if not seen:
-                continue
-            # What is reported must end soon after its repair.
-            is_round = not found or any(found.values()) or time.monotonic() >= round_at_s
-            round_at_s = time.monotonic() + ROUND_S - TICK_S / 2 if is_round else round_at_s
-            try:
-                self._inspect(*seen, found, is_round=is_round)
-            except (RaftctlError, OSError) as error:
-                self._disconnect()
-                if str(error) != self._error and not isinstance(error, (ConnectionError, FileNotFoundError)):
-                    print(f"cannot inspect the database: {error}", file=sys.stderr, flush=True)
-                self._error = str(error)
+            self.tick()
+
+    def tick(self) -> None:
+        found = self._found  # a poll replaces it if the server's role changes meanwhile
+        seen, self._seen = self._seen, None
+        if not seen:
+            return
+        # What is reported must end soon after its repair.
+        if is_round := not found or any(found.values()) or time.monotonic() >= self._round_at_s:
+            self._round_at_s = time.monotonic() + ROUND_S - TICK_S / 2
+        try:
+            self._inspect(*seen, found, is_round=is_round)
+        except (RaftctlError, OSError) as error:
+            self.disconnect()
+            if isinstance(error, ReplyError) and error.code == "WRONGPASS":
+                found[FindingKind.USERS] = ["default"]
+            elif str(error) != self._error and not isinstance(error, (ConnectionError, FileNotFoundError)):
+                print(f"cannot inspect the database: {error}", file=sys.stderr, flush=True)
+            self._error = str(error)
 
     def _inspect(
         self, info: Info, users: Users, found: dict[FindingKind, list[str]], *, is_round: bool
@@ -72,8 +75,8 @@ class Inspector:
         if info["role"] == "master" and is_round:
             self.primary_limit = int(self._server.read_setting("maxmemory"))
         # While the link is down, anyone on that host could be listening for the password.
-        if info.get("master_link_status") != "up":
-            self._disconnect()
+        if info.get("master_link_status") != "up" or not users:
+            self.disconnect()
             return
         key = info["master_host"], info["master_port"], info["master_replid"]
         if not self._source or self._source[0] != key:
@@ -92,13 +95,13 @@ class Inspector:
         found[FindingKind.SETTINGS] = [*self._settings, *(f"the user {name}" for name in other)]
 
     def _connect(self, key: tuple[str, str, str]) -> None:
-        self._disconnect()
+        self.disconnect()
         source = RedisConnection((key[0], int(key[1])), TIMEOUT_S)
         self._source = key, source, ""
         _, text = source.ask_all(("AUTH", "default", self._server.password), ("INFO", "server"))
         self._source = key, source, _find_version(rules.parse_info(text))
 
-    def _disconnect(self) -> None:
+    def disconnect(self) -> None:
         if self._source:
             self._source[1].close()
         self._source = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import threading
 import time
 from typing import Callable
 
@@ -36,26 +37,24 @@ class RedisAgent(DatabaseAgent):
     ) -> None:
         self._server = server
         self._as_user = as_user
-        self._inspector: Inspector | None = None
+        self.inspector = Inspector(server)
 
     def start_inspection(self) -> None:
-        self._inspector = Inspector(self._server)
+        threading.Thread(target=self.inspector.work, name="inspection", daemon=True).start()
 
     def answer(self, call: AgentCall) -> AgentAnswer:
         server = self._server
-        inspector = self._inspector
         if call.verb == "demote":
             return AgentAnswer(call.number, server.demote(is_planned=call.is_planned))
         users = None
         if call.verb == "promote":
-            info = server.promote(call.promotion, inspector.primary_limit if inspector else None)
+            info = server.promote(call.promotion, self.inspector.primary_limit)
         else:
             info, users = server.poll()
         line = server.describe(info)
-        return AgentAnswer(call.number, line, findings=inspector.observe(info, users) if inspector else ())
+        return AgentAnswer(call.number, line, findings=self.inspector.observe(info, users))
 
     def follow(self, source: str, promotion: str, *, may_discard: bool) -> None:
-        self._server.poll()  # which finds the password in effect
         self._server.follow(source, promotion)
 
     def save(self, source: str) -> str:

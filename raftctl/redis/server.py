@@ -118,10 +118,12 @@ class RedisServer:
                 connection.set_timeout(timeout_s)
                 replies = connection.ask_all(*commands)
             except (ReplyError, OSError) as error:
+                if isinstance(error, ReplyError) and error.code != "NOAUTH":
+                    self._idle.append(connection)
+                    raise
                 connection.close()
-                # A restart or a new password has ended an earlier connection.
-                is_outdated = isinstance(error, ConnectionError) or getattr(error, "code", "") == "NOAUTH"
-                if is_new or not is_outdated:
+                # A restart, `timeout` or a new password has ended an earlier connection.
+                if is_new or not isinstance(error, (ConnectionError, ReplyError)):
                     raise
             else:
                 self._idle.append(connection)
@@ -164,26 +166,28 @@ class RedisServer:
         if info["loading"] != "0":
             raise RaftctlError(f"{self.site.title} is loading its data")
         names = []
-        if info["role"] != "master" and (info["repl_backlog_active"], info["aof_rewrite_in_progress"]) != (
-            "1",
-            "0",
-        ):
+        is_rewriting = info["aof_rewrite_in_progress"] != "0"
+        if info["role"] != "master" and (is_rewriting or info["repl_backlog_active"] == "0"):
             with contextlib.suppress(FileNotFoundError):
                 names = os.listdir(self.find_log())
         has_new_log = any(name.startswith("temp-") and name.endswith(".incr") for name in names)
-        is_outdated = has_new_log and info["aof_rewrite_in_progress"] != "0"
-        return rules.describe(info, is_marked=_MARK in names, is_log_outdated=is_outdated)
+        return rules.describe(info, is_marked=_MARK in names, is_log_outdated=is_rewriting and has_new_log)
 
     def poll(self) -> tuple[Info, rules.Users]:
-        """Return the state, after repairing the users that ACL LOAD has replaced."""
+        """Return the state and the users, after repairing those that ACL LOAD has replaced."""
+        try:
+            return self._repair_users()
+        except ReplyError as error:
+            if error.code != "NOPERM":
+                raise
+            return self.read_info(), {}  # a finding, but no reason for a failover
+
+    def _repair_users(self) -> tuple[Info, rules.Users]:
         text, lines, reply = self.ask_all(
             INFO, ("ACL", "LIST"), ("CONFIG", "GET", "requirepass", "masterauth")
         )
-        info, users, settings = (
-            rules.parse_info(text),
-            rules.parse_users(lines),
-            dict(zip(reply[::2], reply[1::2])),
-        )
+        info, users = rules.parse_info(text), rules.parse_users(lines)
+        settings = dict(zip(reply[::2], reply[1::2]))
         default = users.get("default", frozenset())
         password = settings["requirepass"]
         if password and {"nopass", f"#{rules.digest(password)}"} & default:
@@ -191,9 +195,11 @@ class RedisServer:
         if "nopass" in default and self.password:
             self.ask("ACL", "SETUSER", "default", f">{self.password}")
         token = settings["masterauth"]
-        is_promoted = info["role"] == "master" and rules.find_promotion(token) is not None
-        if is_promoted and not {"on", f"#{rules.digest(token)}"} <= users.get(USER, frozenset()):
-            self.admit(token)
+        if not {"on", f"#{rules.digest(token)}"} <= users.get(USER, frozenset()):
+            if info["role"] == "master" and rules.find_promotion(token) is not None:
+                self.admit(token)
+            elif USER in users and info.get("master_port", "0") != "0":
+                self.ask("ACL", "DELUSER", USER)  # see `follow`
         return info, users
 
     def admit(self, token: str) -> None:
@@ -203,7 +209,7 @@ class RedisServer:
         memory = rules.parse_info(self.ask("INFO", "memory"))
         limit = int(memory["maxmemory"])
         used = int(memory["used_memory"]) - int(memory["mem_not_counted_for_evict"])
-        is_replica = self.read_info()["role"] != "master"
+        is_replica = self.poll()[0]["role"] != "master"  # which also finds the password in effect
         if is_replica and (wanted := rules.choose_limit(limit, used, primary_limit)) != limit:
             self.ask("CONFIG", "SET", "maxmemory", str(wanted))
             print(f"raised maxmemory from {limit} to {wanted}, so that no key is evicted", file=sys.stderr)
@@ -234,17 +240,20 @@ class RedisServer:
     def demote(self, *, is_planned: bool) -> str:
         """Return the final position, or "" if there is none. The replicas receive the remaining writes."""
         end_s = time.monotonic() + (PLANNED_S if is_planned else UNPLANNED_S)
-        while (left_s := end_s - time.monotonic()) > 0:
+
+        def left_s() -> float:
+            return max(end_s - time.monotonic(), 0.001)
+
+        while time.monotonic() < end_s:
             try:
                 # An interrupted `promote` may have left a command, which runs before the second of these.
-                info = self.read_info(left_s) and self.read_info(left_s)
+                info = self.read_info(left_s()) and self.read_info(left_s())
                 if info["role"] != "master":
                     return self.describe(info) if info["loading"] == "0" else ""
-                self.ask(*READ_ONLY, timeout_s=left_s)
+                self.ask(*READ_ONLY, timeout_s=left_s())
             except (RaftctlError, OSError) as error:
-                if isinstance(error, (FileNotFoundError, ConnectionError)) and not find_processes(
-                    self.site.unit
-                ):
+                is_gone = isinstance(error, (FileNotFoundError, ConnectionError))
+                if is_gone and not find_processes(self.site.unit):
                     return ""
                 time.sleep(0.01)
             else:
@@ -261,9 +270,7 @@ class RedisServer:
         """raftctl trusts this host to have its final position even after a power loss."""
         try:
             end_s = time.monotonic() + _FLUSH_S * is_planned
-            while (info := self.read_info()).get(
-                "aof_buffer_length", "0"
-            ) != "0" and time.monotonic() < end_s:
+            while int((info := self.read_info()).get("aof_buffer_length", 0)) and time.monotonic() < end_s:
                 time.sleep(0.005)
             for path in glob.glob(f"{glob.escape(self.find_log())}/*.aof"):
                 with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:  # a rewrite has ended
@@ -274,6 +281,7 @@ class RedisServer:
             return ""
 
     def follow(self, source: str, promotion: str) -> None:
+        self.poll()  # which finds the password in effect
         settings = self.read_settings("port", "masterauth")
         token = rules.make_token(promotion, self.password)
         if settings["masterauth"] != token:
