@@ -68,7 +68,8 @@ class RedisConnection:
         line = self._replies.readline(_SIZE_LIMIT)
         if not line.endswith(b"\r\n"):
             raise ConnectionResetError("Redis has closed the connection")
-        kind, text = line[:1], os.fsdecode(line[:-2][1:])
+        kind = line[:1]
+        text = os.fsdecode(line[1:-2])
         if kind == b"-":
             return ReplyError(command, text)
         if kind in b"+:" or text == "-1":

@@ -19,7 +19,7 @@ TICK_S = 2.0
 ROUND_S = 10.0
 
 
-class Inspector:
+class RedisInspector:
     """The polls call `observe`, and nothing is inspected while they find no server.
 
     `primary_limit` is the last maxmemory that was seen on a primary, which outlasts that primary.
@@ -51,7 +51,8 @@ class Inspector:
 
     def tick(self) -> None:
         found = self._found  # a poll replaces it if the server's role changes meanwhile
-        seen, self._seen = self._seen, None
+        seen = self._seen
+        self._seen = None
         if not seen:
             return
         # What is reported must end soon after its repair.

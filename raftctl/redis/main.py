@@ -14,7 +14,7 @@ from raftctl.agent.command import AgentCommand
 from raftctl.agent.verbs import DatabaseAgent
 from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall, AgentSite
 from raftctl.redis import checks, layout, setup
-from raftctl.redis.inspection import Inspector
+from raftctl.redis.inspection import RedisInspector
 from raftctl.redis.server import LONG_S, READ_ONLY, RedisServer
 from raftctl.util.errors import RaftctlError, not_none
 from raftctl.util.fs import sync_directory
@@ -37,7 +37,7 @@ class RedisAgent(DatabaseAgent):
     ) -> None:
         self._server = server
         self._as_user = as_user
-        self.inspector = Inspector(server)
+        self.inspector = RedisInspector(server)
 
     def start_inspection(self) -> None:
         threading.Thread(target=self.inspector.work, name="inspection", daemon=True).start()
@@ -100,8 +100,8 @@ class RedisCommand(AgentCommand):
         programs.become(site.product)
         return RedisAgent(server)
 
-    def open_setup(self, site: AgentSite) -> setup.HostSetup:
-        return setup.HostSetup(site)
+    def open_setup(self, site: AgentSite) -> setup.RedisSetup:
+        return setup.RedisSetup(site)
 
     def read_password(self) -> str:
         return checks.find_password(checks.find_site())

@@ -143,9 +143,11 @@ def compare_users(own: Users, theirs: Users, *, is_same_version: bool) -> tuple[
         permissions = {each for each in rules if is_same_version and "sanitize" not in each}
         return logins | permissions if "on" in rules else set()
 
-    locked, other = [], []
+    locked = []
+    other = []
     for name in sorted({*own, *theirs} - {USER}):
-        here, there = read(own, name), read(theirs, name)
+        here = read(own, name)
+        there = read(theirs, name)
         if there - here or (there and any(each.startswith("-") for each in here - there)):
             locked.append(name)
         elif here != there:

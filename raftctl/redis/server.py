@@ -110,10 +110,10 @@ class RedisServer:
     def ask_all(self, *commands: Sequence[str], timeout_s: float = TIMEOUT_S) -> list[Any]:
         """Send commands that can be repeated, and return the replies."""
         while True:
-            try:
-                connection, is_new = self._idle.pop(), False
-            except IndexError:
-                connection, is_new = self.connect(timeout_s), True
+            kept = None
+            with contextlib.suppress(IndexError):
+                kept = self._idle.pop()
+            connection = kept or self.connect(timeout_s)
             try:
                 connection.set_timeout(timeout_s)
                 replies = connection.ask_all(*commands)
@@ -123,7 +123,7 @@ class RedisServer:
                     raise
                 connection.close()
                 # A restart, `timeout` or a new password has ended an earlier connection.
-                if is_new or not isinstance(error, (ConnectionError, ReplyError)):
+                if not (kept and isinstance(error, (ConnectionError, ReplyError))):
                     raise
             else:
                 self._idle.append(connection)
@@ -186,7 +186,8 @@ class RedisServer:
         text, lines, reply = self.ask_all(
             INFO, ("ACL", "LIST"), ("CONFIG", "GET", "requirepass", "masterauth")
         )
-        info, users = rules.parse_info(text), rules.parse_users(lines)
+        info = rules.parse_info(text)
+        users = rules.parse_users(lines)
         settings = dict(zip(reply[::2], reply[1::2]))
         default = users.get("default", frozenset())
         password = settings["requirepass"]

@@ -42,7 +42,7 @@ RestartSec=1
 )
 
 
-class HostSetup:
+class RedisSetup:
     """See `DatabaseSetup`."""
 
     def __init__(self, site: AgentSite) -> None:
