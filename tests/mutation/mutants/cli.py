@@ -666,8 +666,8 @@ MUTANTS = (
     Mutant(
         "used_copy_counts_as_abandoned",
         "cli/install/database_setup.py",
-        "layout.read_bytes(layout.RECIPE_AGENT) or has_followed(node)",
-        "layout.read_bytes(layout.RECIPE_AGENT)",
+        "read_bytes(layout.RECIPE_AGENT) or has_followed(node)",
+        "read_bytes(layout.RECIPE_AGENT)",
         ("unit cli/install/database_setup",),
     ),
     Mutant(
@@ -715,8 +715,8 @@ MUTANTS = (
     Mutant(
         "deploy_replaces_the_password",
         "cli/deploy/directory.py",
-        "{PASSWORD_FILE, AGENT} & files.keys()",
-        "{AGENT} & files.keys()",
+        "{layout.PASSWORD_FILE, layout.AGENT} & files.keys()",
+        "{layout.AGENT} & files.keys()",
         ("unit cli/deploy/directory",),
     ),
 )

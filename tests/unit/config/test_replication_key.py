@@ -18,6 +18,18 @@ def load_node(directory, **keys):
     return load(write_config(directory, content), environ={}).nodes[0]
 
 
+@pytest.mark.parametrize("agents", [["postgres-agent", "redis-agent"], "redis-agent postgres-agent"])
+def test_a_list_of_two_agents_is_refused(tmp_path, agents):
+    for value in agents, {"run": agents}:
+        with pytest.raises(UsageError, match="one database"):
+            load_node(tmp_path, replication=value)
+
+
+@pytest.mark.parametrize("agent", ["postgres-agent", "redis-agent"])
+def test_each_name_means_its_own_agent(tmp_path, agent):
+    assert agent == load_node(tmp_path, replication=agent).replication.builtin.AGENT
+
+
 def test_the_builtin_agent_needs_no_file_and_is_no_script(tmp_path):
     node = load_node(tmp_path, replication={"run": "postgres-agent", **SETTINGS})
     assert node.replication.is_builtin and node.scripts == ()
@@ -32,9 +44,10 @@ def test_a_script_with_that_name_stays_the_agent(tmp_path):
 
 
 @pytest.mark.parametrize("key", SETTINGS)
-def test_a_script_has_no_cluster_or_network(tmp_path, key):
+@pytest.mark.parametrize("agent", ["redis-agent", "mysql-agent"])
+def test_another_agent_has_no_cluster_or_network(tmp_path, agent, key):
     with pytest.raises(UsageError, match="only for the built-in"):
-        load_node(tmp_path, replication={"run": "redis-agent", key: SETTINGS[key]})
+        load_node(tmp_path, replication={"run": agent, key: SETTINGS[key]})
 
 
 @pytest.mark.parametrize("key", SETTINGS)

@@ -6,6 +6,7 @@ import hashlib
 
 import pytest
 
+from raftctl.config import builtin_agents
 from raftctl.postgres import layout
 from raftctl.util.errors import RaftctlError
 from raftctl.util.installation import read_resource
@@ -40,20 +41,20 @@ def test_the_name_means_the_builtin_agent_unless_a_script_is_edited(path, agent,
     for file, content in ((path, agent), (path.with_name("steps"), steps)):
         if content:
             file.write_bytes(content)
-    assert layout.is_builtin((str(path),), str(path.parent)) == is_builtin
+    assert builtin_agents.is_builtin((str(path),), str(path.parent)) == is_builtin
 
 
 def test_another_name_another_directory_or_an_argument_means_a_script(path):
-    for argv in ([path.with_name("redis-agent")], [path.parent / "lib" / path.name], [path, "-v"]):
-        assert not layout.is_builtin(tuple(map(str, argv)), str(path.parent))
+    for argv in ([path.with_name("mysql-agent")], [path.parent / "lib" / path.name], [path, "-v"]):
+        assert not builtin_agents.is_builtin(tuple(map(str, argv)), str(path.parent))
 
 
 def test_a_script_that_cannot_be_read_is_not_replaced(path):
     path.symlink_to("missing")
-    assert not layout.is_builtin((str(path),), str(path.parent))
+    assert not builtin_agents.is_builtin((str(path),), str(path.parent))
     path.unlink()
     path.mkdir()
-    assert not layout.is_builtin((str(path),), str(path.parent))
+    assert not builtin_agents.is_builtin((str(path),), str(path.parent))
 
 
 @pytest.mark.parametrize("data", ["/a b", "/a;b", "/$(a)", "/a\nB=c", "/a%h", "relative", "/é"])

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import pathlib
 from types import SimpleNamespace
 
 import pytest
 from support.fakes.admin_node import MEMBERS, ROOT, Node
 from support.in_memory.nodes import World
 
+from raftctl.agent import files
 from raftctl.cluster.leadership.switchover import encode_transfer
 from raftctl.cluster.records import encode_record
 from raftctl.cluster.store.requests import (
@@ -21,13 +21,13 @@ from raftctl.cluster.store.requests import (
     encode_action,
     refuse,
 )
+from raftctl.config import builtin_agents
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Report, StopConfirmed
 from raftctl.kv.takeover_record import Pause, decode
 from raftctl.net.dialing import DialFailure
 from raftctl.net.probe import ProbeResult
 from raftctl.net.protocol import CommandError
-from raftctl.postgres import layout
 from raftctl.raft.configuration import configuration
 from raftctl.raft.inputs import FOLLOWER
 from raftctl.server.admin import ClusterJoiner
@@ -204,16 +204,16 @@ def test_p10_neither_force_nor_a_pause_lets_a_drain_lose_data(tmp_path, is_pause
     assert not node.drain.is_on and node.submitted == []
 
 
-def test_p10_a_host_with_a_stale_copy_is_undrained_only_once_it_replicates_again(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftctl.postgres.layout._UNITS", str(tmp_path))
-    cluster = layout.PgCluster("15", "main", "5432", "/data")
-    drop_in = pathlib.Path(cluster.stale_drop_in)
+@pytest.mark.parametrize("unit", ["postgresql@15-main", "redis-server", "valkey-server"])
+def test_p10_a_host_with_a_stale_copy_is_undrained_only_once_it_replicates_again(tmp_path, monkeypatch, unit):
+    monkeypatch.setattr(files, "UNITS", str(tmp_path))
+    drop_in = tmp_path / f"{unit}.service.d" / files.STALE_FILE
     drop_in.parent.mkdir()
-    drop_in.write_text(layout.render_stale_drop_in(cluster, "raftctl"))
+    drop_in.write_text(files.render_stale_drop_in(str(drop_in), "raftctl", "topic"))
     node = Node(tmp_path)
     node.request("drain")
     assert node.reason("undrain") == ("refused", "database_stale") and node.drain.is_on
-    assert not layout.find_stale_copy("another")
+    assert not builtin_agents.find_stale_copy("another")
     node.config.replication = object()
     assert node.request("undrain") == {"drained": False}
 

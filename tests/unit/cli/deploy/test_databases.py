@@ -8,6 +8,7 @@ from raftctl.failover.database.agent_protocol import DatabasePlan
 from raftctl.util.errors import UsageError
 
 SERVERS = ["h1", "h2"]
+FILE = "redis.password"
 UNUSED = DatabasePlan("PostgreSQL 15/main", "pg.service", is_writable=True, shared={"port": "5432"})
 USED = UNUSED._replace(size=50_000_000)
 PREPARED = UNUSED._replace(is_prepared=True)
@@ -25,14 +26,14 @@ def surveys(*passwords):
     ("held", "kept"), [((b"", b""), b""), ((b"", b"a"), b"a"), ((b"a", b"a"), b"a"), ((b"a",), b"a")]
 )
 def test_the_password_of_any_server_is_kept(held, kept):
-    assert databases.find_password({**surveys(*held), "w": HostSurvey(password=b"w")}, SERVERS) == kept
+    assert databases.find_password({**surveys(*held), "w": HostSurvey(password=b"w")}, SERVERS, FILE) == kept
 
 
 @pytest.mark.parametrize("held", [(b"one", b"two"), (b"",)], ids=["they differ", "a server is skipped"])
 def test_no_password_is_chosen_that_could_lock_out_a_server(held):
     with pytest.raises(UsageError) as caught:
-        databases.find_password(surveys(*held), SERVERS)
-    assert "h2" in str(caught.value) and "two" not in str(caught.value)
+        databases.find_password(surveys(*held), SERVERS, FILE)
+    assert "h2" in str(caught.value) and FILE in str(caught.value) and "two" not in str(caught.value)
 
 
 def test_a_database_is_released_only_with_every_server():

@@ -145,16 +145,20 @@ def test_what_is_not_a_file_is_refused(read, tmp_path, make):
         ("postgres-agent", ("hosts/h1/postgres.password",), True),
         ("postgres-agent", ("hosts/h1/postgres.password", "hosts/h2/postgres.password"), False),
         ("postgres-agent", ("postgres-agent",), False),
+        ("redis-agent", (), True),
+        ("redis-agent", ("postgres.password",), True),
+        ("redis-agent", ("redis.password",), False),
         ("redis-agent", ("redis-agent",), False),
+        ("mysql-agent", ("mysql-agent",), False),
     ],
 )
 def test_only_a_builtin_agent_needs_a_password_and_on_every_server(read, agent, files, lacks):
-    assert read(dict.fromkeys(files, "text"), replication=agent).lacks_password == lacks
+    assert read(dict.fromkeys(files, "text"), replication=agent).lacks_password == agent * lacks
 
 
 def test_a_password_that_is_not_saved_yet_counts_like_its_file_and_reaches_no_witness(read, tmp_path):
     read(replication="postgres-agent")
-    site = read_directory(str(tmp_path), b"word\n")
+    site = read_directory(str(tmp_path), {"postgres.password": SiteFile(b"word\n")})
     assert [host for host, files in site.files.items() if "postgres.password" in files] == site.servers
     assert site.servers == ["h1", "h2"]
     assert site == read({"postgres.password": "word\n"}, replication="postgres-agent")

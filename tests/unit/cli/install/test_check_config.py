@@ -200,7 +200,7 @@ def test_interpreter_matches_the_daemons(tmp_path, capfd, name, content, mode, i
 
 
 def test_a_missing_agent_points_to_the_steps_for_a_new_host(tmp_path, capfd):
-    assert refused(config(tmp_path, replication="redis-agent"), capfd).endswith("raftctl help replace")
+    assert refused(config(tmp_path, replication="mysql-agent"), capfd).endswith("raftctl help replace")
 
 
 def test_p9_a_missing_script_is_refused(tmp_path, capfd):

@@ -6,6 +6,7 @@ import pytest
 from support.fakes.hook_processes import node
 from support.samples.facts import address, report, row
 
+from raftctl.agent import files as agent_files
 from raftctl.cli.install import database_edit, database_setup
 from raftctl.config.pending import PendingChanges
 from raftctl.config.schema import Replication
@@ -25,6 +26,7 @@ from raftctl.observe.report import (
 )
 from raftctl.postgres import layout
 from raftctl.raft.ineligibility import IneligibleReason
+from raftctl.redis import layout as redis_layout
 from raftctl.resources.database import builtin, local_data
 from raftctl.util.errors import RaftctlError, UsageError
 
@@ -58,7 +60,8 @@ def status(own=H1, other=H2, *, primary="h1", serving=True, **fields):
 @pytest.fixture
 def files(monkeypatch, tmp_path):
     """The files of a host that the service has prepared."""
-    monkeypatch.setattr(layout, "_UNITS", str(tmp_path))
+    for module in agent_files, layout, redis_layout:
+        monkeypatch.setattr(module, "UNITS", str(tmp_path))
     drop_in = tmp_path / f"{CLUSTER.unit}.d" / "replica.conf"
     drop_in.parent.mkdir()
     drop_in.touch()
@@ -66,7 +69,8 @@ def files(monkeypatch, tmp_path):
         layout.SITE: CLUSTER.site_line,
         CLUSTER.drop_in: f"[Unit]\nBefore={WITH_KEY.service_name}.service\n{layout.START_SCRIPT}\n",
     }
-    monkeypatch.setattr(layout, "read_bytes", lambda path: texts.get(path, "").encode())
+    for module in agent_files, layout, database_setup:
+        monkeypatch.setattr(module, "read_bytes", lambda path: texts.get(path, "").encode())
     return texts
 
 
@@ -172,6 +176,14 @@ def test_the_database_of_another_service_or_of_the_recipe_is_left_alone(files):
 
 
 # --- preparing
+
+
+@pytest.mark.parametrize("step", [builtin.examine, builtin.prepare])
+def test_one_builtin_agent_cannot_replace_the_other(files, monkeypatch, step):
+    monkeypatch.setattr(builtin, "run_child", lambda *_: pytest.fail("the agent has run"))
+    swapped = WITH_KEY._replace(replication=Replication(Script(("/etc/redis-agent",), 1), is_builtin=True))
+    with pytest.raises(UsageError, match="one database"):
+        step(swapped)
 
 
 @pytest.mark.parametrize(

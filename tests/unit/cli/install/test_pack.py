@@ -93,7 +93,7 @@ def test_packed_file_holds_only_sources_and_resources(packed):
         entries = {
             (entry.compress_type, entry.date_time, entry.external_attr >> 16) for entry in file.infolist()
         }
-    expected = {"__main__.py", "LICENSE", "raftctl/resources/systemd/keeper.sh"}
+    expected = {"__main__.py", "LICENSE", "raftctl/redis/trim.sh", "raftctl/resources/systemd/keeper.sh"}
     expected |= {f"raftctl/postgres/{name}.sh" for name in ("demote", "start", "unit")}
     expected |= {str(path.relative_to(TOP)) for path in (TOP / "raftctl").rglob("*.py")}
     expected |= {

@@ -59,7 +59,7 @@ class KeeperHost:
 def host(tmp_path, monkeypatch):
     monkeypatch.setattr(layout, "START_SCRIPT", '"$HERE/start"')
     monkeypatch.setattr(layout, "SITE", '"$HERE/site"')
-    monkeypatch.setattr(builtin, "render_demotion", builtin.render_demotion.__wrapped__)
+    monkeypatch.setattr(builtin, "render_demotions", builtin.render_demotions.__wrapped__)
     return KeeperHost(tmp_path)
 
 
@@ -90,6 +90,6 @@ def test_the_keeper_leaves_a_released_database_alone_but_fails_without_its_clust
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("shellcheck"), reason="shellcheck is not installed")
 def test_shellcheck_finds_nothing_wrong_with_the_scripts():
-    scripts = sorted((TOP / "raftctl/postgres").glob("*.sh"))
+    scripts = sorted([*TOP.glob("raftctl/postgres/*.sh"), *TOP.glob("raftctl/redis/*.sh")])
     done = subprocess.run(["shellcheck", "--norc", *scripts], capture_output=True, text=True, check=False)
     assert scripts and (done.returncode, done.stdout + done.stderr) == (0, "")

@@ -25,10 +25,11 @@ from raftctl.failover.database.rules import (
 from raftctl.failover.model import Emergency, Script
 from raftctl.resources import emergency
 from raftctl.resources.context import NodeContext
-from raftctl.resources.database import builtin, driver, local_data
+from raftctl.resources.database import driver, local_data
 from raftctl.resources.process import HookRunner
 from raftctl.resources.settings import configured_resources
 from raftctl.supervisor.host import Host
+from raftctl.util.installation import child_program
 from raftctl.util.quantities import SECOND
 
 SERVING = ReplicationView(
@@ -164,5 +165,5 @@ def test_a_builtin_agent_is_polled_in_its_process_and_copies_in_another(start, m
     answer(context, "replica unknown")
     report = context.reports.current(DatabaseReport)
     assert (report.agent, report.is_replaying, report.findings) == (AgentKind.BUILTIN, True, found)
-    assert [each.argv for each in running()] == [(*builtin.command(), "save")]
+    assert [each.argv for each in running()] == [(*child_program(), "postgres-agent", "save")]
     assert [call.verb for call, _ in calls] == ["position"]

@@ -10,7 +10,6 @@ import pytest
 
 from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall
 from raftctl.failover.database.scheduler import POSITION_TIMEOUT_NS
-from raftctl.resources.database import builtin
 from raftctl.resources.database.resident import ResidentAgent, ResidentCall
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import MILLISECOND, SECOND
@@ -47,7 +46,7 @@ class Caller:
 
     def _find_agent(self):
         if not (self.agents and self.agents[-1].is_usable):
-            self.agents.append(ResidentAgent(self.loop, lambda line: None))
+            self.agents.append(ResidentAgent(self.loop, ("sh", "-c", AGENT), lambda line: None))
         return self.agents[-1]
 
     def start(self, verb, behavior="", *, is_gated=False, timeout_ns=None):
@@ -87,8 +86,7 @@ class Caller:
 
 
 @pytest.fixture
-def caller(monkeypatch):
-    monkeypatch.setattr(builtin, "command", lambda: ("sh", "-c", AGENT))
+def caller():
     with contextlib.closing(Caller()) as made:
         yield made
 
