@@ -29,6 +29,7 @@ class RedisInspector:
         self._server = server
         self._seen: tuple[Info, Users] | None = None
         self._run = ("", "")  # the server's process and its role
+        self._users: Users | None = None
         self._found: dict[FindingKind, list[str]] = {}
         self.primary_limit: int | None = None
         # Only the thread uses the rest.
@@ -41,6 +42,9 @@ class RedisInspector:
         if self._run != (info["process_id"], info["role"]):
             self._run = info["process_id"], info["role"]
             self._found = {}
+        if users != self._users:  # a new password reaches one server after the other
+            self._users = users
+            self._found.pop(FindingKind.USERS, None)
         self._seen = (info, users) if users is not None else None
         return tuple(summarize(kind, names) for kind, names in self._found.copy().items() if names)
 
