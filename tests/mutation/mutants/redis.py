@@ -171,6 +171,13 @@ MUTANTS = (
         'self.read_info()["role"]',
         _SETTINGS,
     ),
+    Mutant(
+        "redis_with_data_gets_a_new_password",
+        "redis/checks.py",
+        "not password and rules.has_keys(info)",
+        "False",
+        _SETTINGS,
+    ),
     # --- one database
     Mutant(
         "two_agents_are_accepted",

@@ -36,7 +36,6 @@ repl-ping-replica-period 600
 repl-timeout 1200
 """
 _FILL = "for i = 1, ARGV[1] do redis.call('set', ARGV[2] .. i, string.rep('x', 1000)) end"
-_TIMEOUT_S = server.TIMEOUT_S
 
 
 def find_program():
@@ -47,14 +46,14 @@ def find_program():
 
 
 class PatientConnection(RedisConnection):
-    """Extends the agent's usual timeout, which a busy machine could reach."""
+    """Extends the agent's timeouts, which a busy machine could reach, but not one that a test has cut."""
 
     def __init__(self, address, timeout_s):
         super().__init__(address, WAIT_TIMEOUT_S)
         self.set_timeout(timeout_s)
 
     def set_timeout(self, timeout_s):
-        super().set_timeout(WAIT_TIMEOUT_S if timeout_s == _TIMEOUT_S else timeout_s)
+        super().set_timeout(WAIT_TIMEOUT_S if timeout_s >= 1 else timeout_s)
 
 
 class RedisHost:

@@ -150,6 +150,26 @@ def test_an_error_does_not_repeat_the_arguments_of_a_command(add_host):
     assert "the-token" not in str(caught.value)
 
 
+# --- before the first deployment
+
+
+def test_a_user_without_a_password_is_refused(add_host):
+    with pytest.raises(UsageError, match="users guest have no password"):
+        checks.check_server(add_host("user guest on nopass +get").server)
+
+
+def test_a_server_keeps_its_password_and_gets_a_new_one_only_while_it_has_no_data(a, monkeypatch):
+    monkeypatch.setattr(checks, "acting_as", contextlib.nullcontext)
+    monkeypatch.setattr(checks, "is_running", lambda site: True)
+    assert checks.find_password(a.site) == PASSWORD
+    client = a.connect()
+    a.change_password("")
+    with pytest.raises(UsageError, match="lock its clients out"):
+        checks.find_password(a.site)
+    client.ask("FLUSHALL")
+    assert checks.find_password(a.site) == ""
+
+
 # --- connections
 
 
