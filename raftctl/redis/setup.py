@@ -17,6 +17,7 @@ from raftctl.agent.files import read_text
 from raftctl.agent.programs import acting_as, systemctl
 from raftctl.failover.database.agent_protocol import AgentSite, DatabasePlan, Farewell
 from raftctl.redis import checks, layout, rules
+from raftctl.redis.connection import ReplyError
 from raftctl.redis.server import LONG_S, READ_ONLY, read_conf_password
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.installation import read_resource
@@ -119,9 +120,8 @@ class RedisSetup:
             text = self._install(origin, layout.UNFINISHED)
             self._use_password()
             self._start("restart")
-            with acting_as(site.product):
-                self._server = checks.open_server(site, self._wanted)
-                if plan.is_writable and plan.size:  # it keeps serving until raftctl takes it over
+            if plan.is_writable and plan.size:  # it keeps serving until raftctl takes it over
+                with acting_as(site.product):
                     self._server.ask("REPLICAOF", "NO", "ONE")
         except BaseException:
             self.release(Farewell.AS_BEFORE)
@@ -129,22 +129,27 @@ class RedisSetup:
         files.update(site.drop_in, text)
         systemctl("daemon-reload")
 
+    def _enable_log(self) -> bool:
+        try:
+            self._server.ask("CONFIG", "SET", "appendonly", "yes")
+        except ReplyError:
+            return False
+        end_s = time.monotonic() + LONG_S
+        while time.monotonic() < end_s:
+            info = self._server.read_info(LONG_S)
+            is_ok = info["aof_last_bgrewrite_status"] == "ok"
+            is_due = is_ok and info["aof_rewrite_scheduled"] != "0"
+            if info["aof_rewrite_in_progress"] == "0" and not is_due:
+                return is_ok
+            time.sleep(0.05)
+        return False
+
     def _write_log(self) -> dict[str, str]:
         """Return the origin. With `appendonly`, a start loads only that file, so it must be complete."""
         server = self._server
         with acting_as(self._site.product):
             before = server.read_settings(*_ORIGIN, "appendonly", "dir")
-            server.ask("CONFIG", "SET", "appendonly", "yes")
-            end_s = time.monotonic() + LONG_S
-            while True:
-                info = server.read_info(LONG_S)
-                has_failed = info["aof_last_bgrewrite_status"] != "ok" or time.monotonic() > end_s
-                if info["aof_rewrite_in_progress"] == "0" and (
-                    has_failed or info["aof_rewrite_scheduled"] == "0"
-                ):
-                    break
-                time.sleep(0.05)
-            if has_failed:
+            if not self._enable_log():
                 server.ask("CONFIG", "SET", "appendonly", before["appendonly"])
                 raise RaftctlError(
                     f"{self._site.title} cannot write its append-only file",
@@ -205,13 +210,13 @@ class RedisSetup:
             raise RaftctlError(
                 f"{self._site.unit} has not started; see /var/log/{self._site.product}"
             ) from None
+        with acting_as(self._site.product):  # the socket may have come or gone with the drop-in
+            self._server = checks.open_server(self._site._replace(socket=""), self._wanted)
 
     def _start_stale(self) -> None:
         files.remove_file(self._site.stale_drop_in)
         systemctl("daemon-reload")
         self._start("start")
-        with acting_as(self._site.product):
-            self._server = checks.open_server(self._site, self._wanted)
 
     # --- without replication
 
@@ -256,6 +261,7 @@ class RedisSetup:
         programs.run("sync", "--file-system", "/etc")
         if not (must_stop or checks.is_running(site)):
             self._start("restart")
+            self._restore(origin)
 
     def _restore(self, settings: dict[str, str]) -> None:
         server = self._server
