@@ -139,13 +139,11 @@ def _expect_quiet_switchovers(site, **keys):
 
 
 def same_redis(site):
-    """The keys that the recipe for Redis prints stay quiet through switchovers."""
+    """The password of a replicated Redis stays quiet through switchovers."""
     site.on(SERVERS, "sed -i /^rdb-key-save-delay/d /etc/redis/redis.conf")
     _write_password(site, "redis")
-    output, _ = site.on(SERVERS, "raftctl recipe redis /root/redis && /root/redis/setup")
-    keys = json.loads(f"{{{output.splitlines()[-1]}}}")
-    expect(keys["same"], "the recipe does not set the key")
-    _expect_quiet_switchovers(site, **keys)
+    site.on(SERVERS, "systemctl start redis-server")
+    _expect_quiet_switchovers(site, replication="redis-agent", same=["/etc/raftctl/redis.password"])
 
 
 def same_postgres(site):
