@@ -6,16 +6,15 @@ import os
 import re
 from collections.abc import Iterator
 
-from raftctl.agent.files import read_text
 from raftctl.agent.programs import acting_as, systemctl
 from raftctl.failover.database.findings import FindingKind, summarize
 from raftctl.redis import layout, rules
 from raftctl.redis.layout import RedisSite
-from raftctl.redis.server import RedisServer, read_conf_password
+from raftctl.redis.server import RedisServer, read_conf, read_conf_password, read_conf_values
 from raftctl.util.errors import UsageError
 
 _OLDEST_VERSION = 7
-_DEFAULT_PORT = 6379
+_DEFAULT_PORT = "6379"
 # The server chooses its paths, and they go into a unit.
 _PLAIN_PATH = re.compile(r"/[\w./-]+", re.ASCII)
 
@@ -57,19 +56,32 @@ def find_site() -> RedisSite:
 
 
 def open_server(site: RedisSite, password: str) -> RedisServer:
-    """Call as the server's user. Until the host is prepared, the server may have only its port."""
-    if site.socket:
-        return RedisServer(site, site.socket, password)
-    text = read_text(site.conf)
-    sockets = re.findall(r"""(?m)^unixsocket +["']?([^"'\s]+)""", text) + [default_socket(site)]
-    port = int(read_port(site) or _DEFAULT_PORT)
-    hosts = [*"".join(re.findall(r"(?m)^bind (.*)", text)[-1:]).split(), "*"][0].strip("\"'-")
-    host = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::*": "::1", "::": "::1"}.get(hosts, hosts)
-    return RedisServer(site, next(filter(os.path.exists, sockets), (host, port)), password)
+    """Call as the server's user."""
+    return RedisServer(site, site.socket or find_address(site, default_socket(site)), password)
+
+
+def find_address(site: RedisSite, default_socket: str) -> str | tuple[str, int]:
+    """Until the host is prepared, the server may have only its port."""
+    values = read_conf_values(site.conf)
+    host = values.get("bind", "*").removeprefix("-")
+    host = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::*": "::1", "::": "::1"}.get(host, host)
+    sockets = values.get("unixsocket", ""), default_socket
+    return next(filter(os.path.exists, sockets), (host, int(read_port(site))))
 
 
 def read_port(site: RedisSite) -> str:
-    return "".join(re.findall(r"(?m)^port +([0-9]{1,5})\s*$", read_text(site.conf))[-1:])
+    port = read_conf_values(site.conf).get("port", "")
+    return port if port.isdecimal() else _DEFAULT_PORT
+
+
+def check_rewrite(site: RedisSite) -> None:
+    """CONFIG REWRITE repeats these lines in the main file, and the server then refuses to start."""
+    for name, _, path in read_conf(site.conf):
+        if name in ("user", "loadmodule") and path != site.conf:
+            raise UsageError(
+                f"{path} has a {name} line, with which {site.title} cannot rewrite its configuration",
+                hint=f"move it to {site.conf}",
+            )
 
 
 def default_socket(site: RedisSite) -> str:
@@ -84,7 +96,7 @@ def require_running(site: RedisSite) -> None:
 def find_password(site: RedisSite) -> str:
     """Return the server's password, or "" if it has neither that nor data. Call as root."""
     with acting_as(site.product):
-        password = read_conf_password(site.conf) or ""
+        password = read_conf_password(site.conf)
     if password and not is_running(site):
         return password
     require_running(site)
@@ -124,7 +136,10 @@ def _find_refusals(server: RedisServer) -> Iterator[tuple[str, str]]:
     site = server.site
     missing = server.find_missing_commands()
     if "INFO" not in missing:
-        version = rules.parse_info(server.ask("INFO", "server"))["redis_version"]
+        info = rules.parse_info(server.ask("INFO", "server"))
+        version = info["redis_version"]
+        if os.path.realpath(info["config_file"]) != os.path.realpath(site.conf):
+            yield f"another server than that of {site.conf} has its port", "give each its own"
         if int(version.partition(".")[0]) < _OLDEST_VERSION:
             yield f"{layout.AGENT} needs Redis {_OLDEST_VERSION}.0 or later, not {version}", ""
     if missing:

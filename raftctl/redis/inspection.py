@@ -20,10 +20,7 @@ ROUND_S = 10.0
 
 
 class RedisInspector:
-    """The polls call `observe`, and nothing is inspected while they find no server.
-
-    `primary_limit` is the last maxmemory that was seen on a primary, which outlasts that primary.
-    """
+    """The polls call `observe`, and nothing is inspected while they find no server."""
 
     def __init__(self, server: RedisServer) -> None:
         self._server = server
@@ -31,7 +28,6 @@ class RedisInspector:
         self._run = ("", "")  # the server's process and its role
         self._users: Users | None = None
         self._found: dict[FindingKind, list[str]] = {}
-        self.primary_limit: int | None = None
         # Only the thread uses the rest.
         self._source: tuple[tuple[str, ...], RedisConnection, str] | None = None
         self._settings: list[str] = []
@@ -78,7 +74,7 @@ class RedisInspector:
         if is_round:
             found[FindingKind.COMMANDS] = self._server.find_missing_commands()
         if info["role"] == "master" and is_round:
-            self.primary_limit = int(self._server.read_setting("maxmemory"))
+            self._server.note_limit(self._server.read_setting("maxmemory"))
         # While the link is down, anyone on that host could be listening for the password.
         if info.get("master_link_status") != "up" or not users:
             self.disconnect()
@@ -88,11 +84,13 @@ class RedisInspector:
             self._connect(key)
             is_round = True
         _, source, version = not_none(self._source)
-        lines, reply = source.ask_all(("ACL", "LIST"), ("CONFIG", "GET", "*" if is_round else "maxmemory"))
-        theirs = dict(zip(reply[::2], reply[1::2]))
-        self.primary_limit = int(theirs["maxmemory"])
+        lines = source.ask("ACL", "LIST")
         if is_round:
-            self._settings = rules.find_differences(self._server.read_settings("*"), theirs)
+            own = self._server.read_settings("*")
+            reply = source.ask("CONFIG", "GET", *rules.list_shared(own))
+            theirs = dict(zip(reply[::2], reply[1::2]))
+            self._settings = rules.find_differences(own, theirs)
+            self._server.note_limit(theirs["maxmemory"])
         locked, other = rules.compare_users(
             users, rules.parse_users(lines), is_same_version=version == _find_version(info)
         )

@@ -53,6 +53,11 @@ class RedisSite(NamedTuple):
         return f"{UNITS}/{self.unit}.d/replica.conf"
 
     @property
+    def applied_file(self) -> str:
+        """Has the digest of the last password that both the server and `PASSWORD_FILE` had."""
+        return f"{UNITS}/{self.unit}.d/password.sha256"
+
+    @property
     def stale_drop_in(self) -> str:
         return f"{UNITS}/{self.unit}.d/{STALE_FILE}"
 

@@ -15,7 +15,7 @@ from raftctl.agent.verbs import DatabaseAgent
 from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall, AgentSite
 from raftctl.redis import checks, layout, setup
 from raftctl.redis.inspection import RedisInspector
-from raftctl.redis.server import LONG_S, READ_ONLY, RedisServer
+from raftctl.redis.server import LONG_S, READ_ONLY, RedisServer, read_conf_password
 from raftctl.util.errors import RaftctlError, not_none
 from raftctl.util.fs import sync_directory
 
@@ -48,7 +48,7 @@ class RedisAgent(DatabaseAgent):
             return AgentAnswer(call.number, server.demote(is_planned=call.is_planned))
         users = None
         if call.verb == "promote":
-            info = server.promote(call.promotion, self.inspector.primary_limit)
+            info = server.promote(call.promotion)
         else:
             info, users = server.poll()
         line = server.describe(info)
@@ -91,9 +91,15 @@ class RedisCommand(AgentCommand):
 
     def start(self, verb: str) -> RedisAgent:
         site = not_none(layout.read_site())
-        server = RedisServer(
-            site, site.socket, files.read_password_file(f"/etc/raftctl/{layout.PASSWORD_FILE}")
-        )
+        password = files.read_password_file(f"/etc/raftctl/{layout.PASSWORD_FILE}")
+        server = RedisServer(site, site.socket, password)
+        if verb == "serve":
+            # An upgrade by package runs no `prepare`. Without the note, only a refusal of `apply` is lost.
+            with contextlib.suppress(OSError):
+                with programs.acting_as(site.product):
+                    is_applied = password == read_conf_password(site.conf)
+                if is_applied:
+                    setup.note_password(site, password)
         if verb == "save":
             return RedisAgent(server, lambda: programs.acting_as(site.product))
         "".encode("idna")  # a lookup would import this later

@@ -18,8 +18,9 @@ _LOCAL = re.compile(
     r"|.*announce.*|tls-.*(file|dir|pass)|.*cpulist|io-threads.*|replica-priority|cluster-.*|.*ziplist.*"
     r"|maxmemory(-clients)?|.*-(size|buffer-limit|bytes)|availability-zone|syslog-ident|lua-time-limit"
 )
+_NAMES = "include|requirepass|port|bind|unixsocket|user|loadmodule"
 _CONF_LINE = re.compile(
-    r"""(?im)^[ \t]*(requirepass|include)[ \t]+(?:"((?:[^"\\\n]|\\.)*)"|'((?:\\'|[^'\n])*)'|(\S+))"""
+    rf"""(?im)^[ \t]*({_NAMES})[ \t]+(?:"((?:[^"\\\n]|\\.)*)"|'((?:\\'|[^'\n])*)'|(\S+))"""
 )
 _ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"a": b"\a", b"b": b"\b"}
 # A promotion needs memory of its own, for the backlog and for the clients.
@@ -36,7 +37,7 @@ def parse_users(lines: Iterable[str]) -> dict[str, frozenset[str]]:
 
 
 def parse_conf(text: str) -> list[tuple[str, str]]:
-    r"""Return the `requirepass` and `include` lines of a configuration file.
+    r"""Return the name and the first argument of those lines of a configuration file that matter here.
 
     >>> parse_conf('# requirepass no\nRequirePass "a \\"b\\" \\x41"\ninclude /etc/more.conf')
     [('requirepass', 'a "b" A'), ('include', '/etc/more.conf')]
@@ -123,6 +124,11 @@ def choose_limit(limit: int, used: int, primary_limit: int | None) -> int:
         return needed
     higher = primary_limit if is_lower(limit, primary_limit) else limit
     return needed if is_lower(higher, used - used // 20) else higher
+
+
+def list_shared(names: Iterable[str]) -> list[str]:
+    """Return the settings that are compared, which include no password."""
+    return ["maxmemory", *(name for name in names if not _LOCAL.fullmatch(name))]
 
 
 def find_differences(own: Info, theirs: Info) -> list[str]:

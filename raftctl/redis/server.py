@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from raftctl.agent.files import read_text
+from raftctl.agent.files import read_text, update
 from raftctl.redis import rules
 from raftctl.redis.connection import RedisConnection, ReplyError
 from raftctl.redis.layout import RedisSite
@@ -36,6 +36,8 @@ _LOGIN_AFTER_S = 1.0
 _INCLUDE_DEPTH = 4
 # This file tells a copy of the cluster's data that has no keys from a server that has lost its files.
 _MARK = "replicated"
+# The last maxmemory of a primary, which must outlast both that primary and this process.
+_LIMIT_FILE = "primary-maxmemory"
 _NEEDED = (
     READ_ONLY,
     ("CONFIG", "GET", "dir"),
@@ -52,14 +54,20 @@ _NEEDED = (
 )
 
 
-def read_conf_password(path: str, depth: int = _INCLUDE_DEPTH) -> str | None:
-    """Return the last `requirepass` of a configuration file and those that it includes."""
-    password = None
+def read_conf(path: str, depth: int = _INCLUDE_DEPTH) -> Iterator[tuple[str, str, str]]:
+    """Yield a name, a value and a path for the lines of a configuration file and those that it includes."""
     for name, value in rules.parse_conf(read_text(path)):
-        included = sorted(glob.glob(value)) if name == "include" and depth else []
-        found = [read_conf_password(each, depth - 1) for each in included] if name == "include" else [value]
-        password = next((each for each in reversed(found) if each is not None), password)
-    return password
+        yield name, value, path
+        for included in sorted(glob.glob(value)) if name == "include" and depth else ():
+            yield from read_conf(included, depth - 1)
+
+
+def read_conf_values(path: str) -> dict[str, str]:
+    return {name: value for name, value, _ in read_conf(path)}
+
+
+def read_conf_password(path: str) -> str:
+    return read_conf_values(path).get("requirepass", "")
 
 
 def find_processes(unit: str) -> list[int]:
@@ -105,7 +113,7 @@ class RedisServer:
 
     def _list_passwords(self) -> Iterator[str]:
         yield self.password
-        yield read_conf_password(self.site.conf) or ""
+        yield read_conf_password(self.site.conf)
 
     def ask_all(self, *commands: Sequence[str], timeout_s: float = TIMEOUT_S) -> list[Any]:
         """Send commands that can be repeated, and return the replies."""
@@ -168,8 +176,12 @@ class RedisServer:
         names = []
         is_rewriting = info["aof_rewrite_in_progress"] != "0"
         if info["role"] != "master" and (is_rewriting or info["repl_backlog_active"] == "0"):
-            with contextlib.suppress(FileNotFoundError):
+            try:
                 names = os.listdir(self.find_log())
+            except FileNotFoundError:
+                names = []
+            except ReplyError:  # CONFIG is renamed, which is a finding
+                return rules.describe(info, is_marked=True, is_log_outdated=True)
         has_new_log = any(name.startswith("temp-") and name.endswith(".incr") for name in names)
         return rules.describe(info, is_marked=_MARK in names, is_log_outdated=is_rewriting and has_new_log)
 
@@ -178,7 +190,7 @@ class RedisServer:
         try:
             return self._repair_users()
         except ReplyError as error:
-            if error.code != "NOPERM":
+            if error.code not in ("NOPERM", "ERR"):  # a command is forbidden or renamed
                 raise
             return self.read_info(), {}  # a finding, but no reason for a failover
 
@@ -206,7 +218,12 @@ class RedisServer:
     def admit(self, token: str) -> None:
         self.ask("ACL", "SETUSER", USER, "reset", "on", f">{token}", "+psync", "+replconf", "+ping")
 
-    def promote(self, promotion: str, primary_limit: int | None) -> Info:
+    def note_limit(self, limit: str) -> None:
+        update(f"{self.find_log()}/{_LIMIT_FILE}", limit, 0o600)
+
+    def promote(self, promotion: str) -> Info:
+        noted = read_text(f"{self.find_log()}/{_LIMIT_FILE}")
+        primary_limit = int(noted) if noted.isdecimal() else None
         memory = rules.parse_info(self.ask("INFO", "memory"))
         limit = int(memory["maxmemory"])
         used = int(memory["used_memory"]) - int(memory["mem_not_counted_for_evict"])

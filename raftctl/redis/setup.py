@@ -18,6 +18,7 @@ from raftctl.agent.programs import acting_as, systemctl
 from raftctl.failover.database.agent_protocol import AgentSite, DatabasePlan, Farewell
 from raftctl.redis import checks, layout, rules
 from raftctl.redis.connection import ReplyError
+from raftctl.redis.layout import RedisSite
 from raftctl.redis.server import LONG_S, READ_ONLY, read_conf_password
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.installation import read_resource
@@ -43,6 +44,10 @@ RestartSec=1
 )
 
 
+def note_password(site: RedisSite, password: str) -> None:
+    files.update(site.applied_file, rules.digest(password), 0o600)
+
+
 class RedisSetup:
     """See `DatabaseSetup`."""
 
@@ -54,7 +59,7 @@ class RedisSetup:
         self._is_stale = os.path.exists(self._site.stale_drop_in)
         self._wanted = files.read_password_file(self._password_file)
         with acting_as(self._site.product):
-            self._present = read_conf_password(self._site.conf) or ""
+            self._present = read_conf_password(self._site.conf)
             self._server = checks.open_server(self._site, self._wanted)
         # The recipe of 2.0.0 took a BOM or a CR for a part of the password, and so do its clients.
         if not self._wanted or read_text(self._password_file).rstrip("\n") == self._present:
@@ -84,12 +89,20 @@ class RedisSetup:
                 return plan._replace(shared={"port": checks.read_port(site), "number of databases": ""})
         checks.require_running(site)
         with acting_as(site.product):
+            checks.check_rewrite(site)
             if not self._is_prepared:
                 checks.check_server(self._server)
             info = self._server.read_info()
             settings = self._server.read_settings("port", "databases", "requirepass")
             size = int(rules.parse_info(self._server.ask("INFO", "memory"))["used_memory"]) * rules.has_keys(
                 info
+            )
+        if self._server.password != self._wanted and read_text(site.applied_file) == rules.digest(
+            self._wanted
+        ):
+            raise UsageError(
+                f"the password of {site.title} has been changed, but not in {layout.PASSWORD_FILE}",
+                hint="put the one that its clients use there",
             )
         if size and not self._is_prepared and settings["requirepass"] not in ("", self._wanted):
             raise UsageError(
@@ -202,6 +215,7 @@ class RedisSetup:
                 commands.append(("CONFIG", "SET", "masterauth", rules.make_token(promotion, self._wanted)))
             server.ask_all(*commands, *[("ACL", "SAVE")] * bool(settings["aclfile"]), ("CONFIG", "REWRITE"))
             server.password = self._wanted
+        note_password(self._site, self._wanted)
 
     def _start(self, verb: str) -> None:
         try:
@@ -255,7 +269,7 @@ class RedisSetup:
         finally:
             if must_stop:
                 systemctl("stop", site.unit)
-        for path in layout.RECIPE_AGENT, site.drop_in, layout.TRIM_SCRIPT:
+        for path in layout.RECIPE_AGENT, site.applied_file, site.drop_in, layout.TRIM_SCRIPT:
             files.remove_file(path)
         systemctl("daemon-reload")
         programs.run("sync", "--file-system", "/etc")

@@ -148,7 +148,11 @@ MUTANTS = (
         _SETTINGS,
     ),
     Mutant(
-        "redis_forbidden_command_fails_a_poll", "redis/server.py", 'error.code != "NOPERM"', "True", _SETTINGS
+        "redis_forbidden_command_fails_a_poll",
+        "redis/server.py",
+        'error.code not in ("NOPERM", "ERR")',
+        "True",
+        _SETTINGS,
     ),
     Mutant(
         "redis_error_shows_arguments",

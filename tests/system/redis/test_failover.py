@@ -280,5 +280,6 @@ def test_a_full_cache_keeps_its_limit_through_switchovers(a, b):
             old.fill(500, f"{number}.{batch}.")
             new.catch_up(old)
         assert old.info()["evicted_keys"] != "0" and new.findings() == {}
+        new.start_agent()  # as after a restart of raftctl
         switch_over(old, new, f"next{number}")
         assert int(new.setting("maxmemory")) == 16 * MIB

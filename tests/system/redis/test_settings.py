@@ -143,6 +143,13 @@ def test_a_command_that_is_forbidden_later_is_reported_and_fails_no_poll(a, b, c
         assert host.findings() == {}
 
 
+@pytest.mark.parametrize("command", ["CONFIG", "ACL"])
+def test_a_command_that_is_renamed_later_is_reported_and_fails_no_poll(b, command):
+    b.configure(f'rename-command {command} ""')
+    b.restart()
+    assert b.findings()["commands"] == (command,)
+
+
 def test_an_error_does_not_repeat_the_arguments_of_a_command(add_host):
     host = add_host('rename-command ACL ""')
     with pytest.raises(RaftctlError, match="ACL") as caught:
