@@ -21,5 +21,6 @@ def read_paths(pid: int | str = "self") -> dict[str, str]:
 def find_system_unit(pid: int) -> str:
     """Return the system service that has the process, or "". Raises `OSError`."""
     paths = read_paths(pid)
-    found = _SYSTEM_UNIT.match(paths.get(SYSTEMD_V1) or paths.get(UNIFIED, ""))
+    # A container can list a hierarchy that only its host uses.
+    found = _SYSTEM_UNIT.match(paths.get(SYSTEMD_V1, "")) or _SYSTEM_UNIT.match(paths.get(UNIFIED, ""))
     return found[1] if found else ""

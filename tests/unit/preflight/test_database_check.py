@@ -58,6 +58,7 @@ def test_p10_a_service_that_cannot_enforce_the_lease_or_save_is_refused(
         (CGROUP, [], {UNIT: ["postgresql.service", "multi-user.target"]}, ["order"]),
         (CGROUP, [UNIT], {UNIT: [OWN]}, ["listed"]),
         ("1:name=systemd:/system.slice/redis.service\n", [], {}, ["order"]),
+        ("1:name=systemd:/\n0::/system.slice/redis.service\n", [], {}, ["order"]),
         ("0::/system.slice/docker-1234.scope\n", [], {}, []),
         ("0::/user.slice/user-0.slice/user@0.service/app.slice/db.service\n", [], {}, []),
     ],
