@@ -24,7 +24,7 @@ from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO
 
-_VERBS = ("position", "promote", "demote", "save", "follow")
+_VERBS = ("position", "promote", "demote", "save", "follow", "sync")
 _SETUP_STEPS = ("examine", "prepare", "release", "password")
 
 

@@ -25,10 +25,11 @@ class DatabaseAgent(abc.ABC):
         """Run any verb but `save` and `follow`."""
 
     @abc.abstractmethod
-    def save(self, source: str) -> str: ...
+    def save(self, source: str, *, is_kept: bool) -> str:
+        """`is_kept`: the primary on `source` has every commit that this database has confirmed."""
 
     @abc.abstractmethod
-    def follow(self, source: str, promotion: str, *, may_discard: bool) -> None: ...
+    def follow(self, source: str, call: AgentCall, *, may_discard: bool) -> None: ...
 
     @abc.abstractmethod
     def start_inspection(self) -> None:
@@ -36,13 +37,21 @@ class DatabaseAgent(abc.ABC):
 
     def run(self, verb: str, host: str = "") -> str:
         """Run one verb with the variables of any agent, and return its last line."""
-        promotion = os.environ.get("RAFTCTL_PROMOTION", "")
+        read = os.environ.get
+        call = AgentCall(
+            0,
+            verb,
+            read("RAFTCTL_PROMOTION", ""),
+            bool(read("RAFTCTL_PLANNED")),
+            is_extended=bool(read("RAFTCTL_PROTOCOL")),
+            replicas=tuple(read("RAFTCTL_REPLICAS", "").split()),
+        )
         if verb == "save":
-            return self.save(os.environ.get("RAFTCTL_SOURCE", ""))
+            return self.save(read("RAFTCTL_SOURCE", ""), is_kept=bool(read("RAFTCTL_KEPT")))
         if verb == "follow":
-            self.follow(host, promotion, may_discard=bool(os.environ.get("RAFTCTL_DISCARD")))
+            self.follow(host, call, may_discard=bool(read("RAFTCTL_DISCARD")))
             return ""
-        return self.answer(AgentCall(0, verb, promotion, bool(os.environ.get("RAFTCTL_PLANNED")))).line
+        return self.answer(call).line
 
     def serve(self, calls: Iterable[AgentCall]) -> None:
         """Answer each call in a thread of its own, so that `demote` never waits for a poll."""

@@ -25,6 +25,7 @@ from raftctl.config.formats import DURATION, ENDPOINT, FLAG, LIST, NUMBER, SIZE,
 from raftctl.config.spelling import fold, why_unknown
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.database.findings import LOSSES
+from raftctl.failover.database.sync_state import DEFAULT_SYNC_LIMIT
 from raftctl.failover.model import Script
 from raftctl.failover.notify.event_names import EVENTS, FENCE_TEST, FOLLOWER_HOOK, LEGACY_NAMES, PACKET_EVENTS
 from raftctl.util import addresses, quantities
@@ -89,6 +90,7 @@ class Replication(NamedTuple):
     max_lag_ns: int = MAX_LAG_NS
     cluster: str = ""
     network: str = ""
+    sync_limit: int = DEFAULT_SYNC_LIMIT
     is_builtin: bool = False
     """`agent` only names an agent in this program, so it is not among the scripts."""
 
@@ -560,6 +562,7 @@ _REPLICATION_KEYS = {
     "maxLag": (duration_between(3 * quantities.SECOND, quantities.HOUR), MAX_LAG_NS),
     "cluster": (_matching(r"[0-9]+/[\w.-]+", '"15/main"'), ""),
     "network": (_matching(r"[\w.:-]+(/[0-9]+)?", '"10.0.0.0/16"'), ""),
+    "synchronous": (integer(0, 6), DEFAULT_SYNC_LIMIT),
 }
 _FENCE_KEYS = {
     "timeout": _HOOK_KEYS["timeout"],
@@ -784,7 +787,11 @@ def _agent(name: str, replication: Replication | None, visit: ScriptVisitor) -> 
 
 
 def _max_lag(node: NodeConfig) -> str:
-    return f"maxLag {DURATION.text(node.replication.max_lag_ns)}" if node.replication else "none"
+    if not node.replication:
+        return "none"
+    limit = node.replication.sync_limit
+    synchronous = "" if limit == DEFAULT_SYNC_LIMIT else f", synchronous {limit}"
+    return f"maxLag {DURATION.text(node.replication.max_lag_ns)}{synchronous}"
 
 
 def _members(node: NodeConfig) -> str | None:

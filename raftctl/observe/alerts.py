@@ -18,7 +18,7 @@ from raftctl.failover.notify.alerts import (
 )
 from raftctl.observe import summary
 from raftctl.observe.problems import Alerting, ProblemCode, ProblemReport
-from raftctl.observe.report import StatusReply, find_member
+from raftctl.observe.report import StatusReply
 from raftctl.util import node_states
 from raftctl.util.quantities import MILLISECOND
 
@@ -45,7 +45,12 @@ _SUBJECT_CODES[ProblemCode.DATABASE_FAILED] = ProblemCode.DATABASE_UNFIT
 _SUBJECT_CODES[ProblemCode.START_FAILED] = ProblemCode.RESOURCE_FAILED
 _NO_LEADER = (*summary.CUT_OFF, ProblemCode.ELECTING)
 # What the other hosts show while one is away for a rolling restart.
-_RESTART_EFFECTS = (ProblemCode.PEER_RESTARTING, ProblemCode.NO_STANDBY)
+_RESTART_EFFECTS = (
+    ProblemCode.PEER_RESTARTING,
+    ProblemCode.NO_STANDBY,
+    ProblemCode.DATABASE_SINGLE_COPY,
+    ProblemCode.DATABASE_ASYNCHRONOUS,
+)
 # The causes of a leader change in which nothing has failed.
 _PLANNED = (
     Reason.TRANSFER,
@@ -68,6 +73,8 @@ _COMPARISONS = (
     ProblemCode.STORE_LIMITS_DIFFER,
 )
 _DOWN = (ProblemCode.RESOURCES_DOWN, ProblemCode.MONITOR_FAILING)
+# The first is about one server, and the others about all.
+_SETTLING = (ProblemCode.DATABASE_UNFIT, ProblemCode.DATABASE_SINGLE_COPY, ProblemCode.DATABASE_ASYNCHRONOUS)
 _OUTAGE = Subject(ProblemCode.RESOURCES_DOWN.value)
 
 
@@ -143,9 +150,9 @@ def _observe_problem(status: StatusReply, problem: ProblemReport) -> ObservedPro
     if is_restarting and problem.code in _RESTART_EFFECTS:
         delay_ns = RESTART_NS
     # After a boot or a switchover, a database needs time to start and to catch up.
-    row = find_member(status.members, member)
-    is_new = row and row.report and row.report.state_ms * MILLISECOND < RESTART_NS
-    if is_new and problem.code is ProblemCode.DATABASE_UNFIT:
+    rows = [row for row in status.members if row.address == member or problem.code in _SETTLING[1:]]
+    is_new = any(row.report and row.report.state_ms * MILLISECOND < RESTART_NS for row in rows)
+    if is_new and problem.code in _SETTLING:
         delay_ns = RESTART_NS
     return ObservedProblem(
         Subject(code.value, EVERY_MEMBER if code in _COMPARISONS else member),

@@ -21,6 +21,7 @@ from raftctl.failover.database.rules import (
     Verb,
     VerbError,
 )
+from raftctl.failover.database.sync_state import SyncMode
 from raftctl.observe.problems import Problem, ProblemCode, join_names
 from raftctl.observe.report import DatabaseRow, MemberRow, ReplicationSummary
 from raftctl.util.quantities import render_age
@@ -33,8 +34,28 @@ _FINDING_CODES = {
     FindingKind.UNPREPARED: ProblemCode.DATABASE_UNUSABLE,
     FindingKind.UNUSABLE: ProblemCode.DATABASE_UNUSABLE,
     FindingKind.UNHEARD: ProblemCode.DATABASE_UNUSABLE,
+    FindingKind.CONF_ERRORS: ProblemCode.DATABASE_UNUSABLE,
     FindingKind.USERS: ProblemCode.DATABASE_UNUSABLE,
     FindingKind.COMMANDS: ProblemCode.DATABASE_UNUSABLE,
+}
+_CHOOSE = ', or choose asynchronous replication with "synchronous": 0'
+# Why replication is asynchronous and, if that is a problem, the remedy.
+_ASYNCHRONOUS = {
+    SyncMode.UNSUPPORTED: ("the agent cannot make commits wait", ""),
+    SyncMode.BOUNDED: ("Redis cannot make writes wait", ""),
+    SyncMode.OFF: ('"synchronous" is 0', ""),
+    SyncMode.MIXED: (
+        "a server has an older release or a custom agent",
+        f"give every server this release and the same agent{_CHOOSE}",
+    ),
+    SyncMode.OVERRIDDEN: (
+        "the primary's synchronous_standby_names is set to be empty",
+        f"remove that setting, also with ALTER SYSTEM RESET, and reload{_CHOOSE}",
+    ),
+    SyncMode.LOWERED: (
+        "the primary's synchronous_commit or fsync is not on",
+        f"set both to on, and reload{_CHOOSE}",
+    ),
 }
 
 
@@ -63,13 +84,45 @@ def to_row(server: ServerDatabase, unix_time: float, *, with_output: bool) -> Da
         offer=server.offer,
         agent=report.agent,
         findings=report.findings,
+        synchronous=server.is_synced,
+        waits_for=len(report.sync.waits) if position.role is DatabaseRole.PRIMARY else 0,
     )
 
 
 def summarize(status: ReplicationStatus, members: Sequence[MemberRow]) -> ReplicationSummary:
     host = status.view.primary.host
     address = next((row.address for row in members if row.instance == host), None)
-    return ReplicationSummary(address, status.is_serving, has_had_primary=bool(host))
+    return ReplicationSummary(address, status.is_serving, has_had_primary=bool(host), mode=status.mode)
+
+
+def _find_only_copy(members: Sequence[MemberRow], summary: ReplicationSummary) -> str:
+    """Return the name of a primary in synchronous mode that has no synchronous replica, or ""."""
+    has_replica = any(row.database and row.database.synchronous for row in members)
+    if summary.mode is not SyncMode.SYNCHRONOUS or has_replica or not summary.serving:
+        return ""
+    return next((row.name for row in members if row.address == summary.primary), "")
+
+
+def describe_mode(members: Sequence[MemberRow], summary: ReplicationSummary | None) -> str:
+    """Say whether replication is synchronous, and why not; or return "" if there is no primary yet."""
+    if not (summary and summary.has_had_primary):
+        return ""
+    if summary.mode is SyncMode.OWN:
+        return "synchronous as far as the database's own synchronous_standby_names says"
+    if summary.mode is not SyncMode.SYNCHRONOUS:
+        return f"asynchronous, because {_ASYNCHRONOUS[summary.mode][0]}"
+    name = _find_only_copy(members, summary)
+    return f"synchronous, but commits are on {name} only" if name else "synchronous"
+
+
+def find_mode_problems(members: Sequence[MemberRow], summary: ReplicationSummary) -> Iterator[Problem]:
+    if not summary.serving or sum(row.is_server for row in members) < 2:
+        return
+    why, remedy = _ASYNCHRONOUS.get(summary.mode, ("", ""))
+    if remedy:
+        yield Problem(ProblemCode.DATABASE_ASYNCHRONOUS, detail=why, command=remedy)
+    if name := _find_only_copy(members, summary):
+        yield Problem(ProblemCode.DATABASE_SINGLE_COPY, name)
 
 
 def _render_lag(lag_ms: int) -> str:
@@ -87,7 +140,9 @@ def _describe_activity(database: DatabaseRow) -> str:
 def describe(database: DatabaseRow) -> str:
     """Return the role, the lag and any running copy, such as "replica, 2 s behind"."""
     state = ""
-    if database.role is DatabaseRole.REPLICA and database.lag_ms is not None:
+    if database.role is DatabaseRole.REPLICA and database.synchronous and not database.unfit:
+        state = "synchronous"
+    elif database.role is DatabaseRole.REPLICA and database.lag_ms is not None:
         state = f"{_render_lag(database.lag_ms)} behind"
     elif database.role is DatabaseRole.REPLICA:
         state = "empty" if database.history == EMPTY else "lag unknown"
@@ -121,6 +176,8 @@ def describe_loss(
     elif database.lag_offset:
         span = f"about the last {_render_lag(database.lag_ms)} of the" if database.lag_ms else "some"
         loss = f"lacks {span} writes on {last} (its offset is at least {database.lag_offset} behind)"
+    elif database.unfit is UnfitReason.NOT_SYNCED:
+        loss = f"may lack the last commits that {last} has confirmed, as those did not wait for it"
     elif database.unfit:
         loss = f"{_explain(database)}; any number of the writes on {last} may be missing"
     else:

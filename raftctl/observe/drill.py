@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftctl.failover.database.rules import DatabaseRole
 from raftctl.failover.model import State
 from raftctl.ipc import MonitorVerdict
 from raftctl.observe import summary
@@ -112,7 +113,7 @@ def check_run(status: StatusReply, before: StatusReply, address: str, *, has_las
 def why_unready(status: StatusReply, address: str) -> str:
     """Return why the host at `address` could not take over, or ""."""
     row = find_member(status.members, address)
-    if row and row.database and not row.database.can_take_over:
+    if row and row.database and (row.database.unfit or row.database.role is not DatabaseRole.REPLICA):
         return f"the database on {row.name} is not following the primary"
     return "" if row and can_take_over(row) else f"{status.name(address)} cannot take over"
 

@@ -375,6 +375,18 @@ METRICS = (
         lambda src: _by_server(src, lambda database: database.can_take_over),
     ),
     Metric(
+        "database_synchronous",
+        "gauge",
+        "Whether the server's database is a replica that has every confirmed commit.",
+        lambda src: _by_server(src, lambda database: database.synchronous),
+    ),
+    Metric(
+        "replication_mode",
+        "gauge",
+        "Always 1, labeled with synchronous, or with the reason why raftctl makes no commit wait.",
+        lambda src: [Sample(1, (("mode", each.mode.value),)) for each in [src.status.replication] if each],
+    ),
+    Metric(
         "database_copy_seconds",
         "gauge",
         "How long the server's database has been saving or synchronizing; 0 if it is not.",

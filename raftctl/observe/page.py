@@ -179,6 +179,8 @@ def _add_members(parent: Element, overview: Overview) -> None:
     rows = overview.status.members
     has_leader = any(row.is_leader for row in rows)
     _add(section, "h2", "", "Members and leadership timeline")
+    if mode := databases.describe_mode(rows, overview.status.replication):
+        _add(section, "p", "", f"Replication is {mode}.")
     items = _add(section, "ul")
     for row in rows:
         icon, label = _describe_member(row, has_leader=has_leader)

@@ -4,6 +4,7 @@
 - `rules`, `slots`, `settings`: the decisions, which are pure
 - `libpq`, `unit`: connections, and the server's unit
 - `server`: the local server, and the verbs `position`, `promote` and `demote`
+- `waiting`: the verb `sync`, for synchronous replication
 - `data_directory`, `standby`: the verbs `save` and `follow`
 - `primary`, `losses`, `inspection`: the upkeep of the role and the slots, and the findings for `status`
 - `checks`, `setup`: prepares a host for replication, and reverses that

@@ -1,7 +1,8 @@
 """Saves and replaces the data directory, so that a kill at any step loses nothing (P10).
 
 DATA is either usable or absent. A copy or a rewind works on DATA.new, and a saved copy is DATA.saving until
-it is durable. Meanwhile the host's own files, such as its TLS key, wait in DATA.old.
+it is durable. Meanwhile the host's own files, such as its TLS key, wait in DATA.old. DATA.unconfirmed is an
+optional copy, of commits that no client was told of. It yields to the next one, and to any need for room.
 """
 
 from __future__ import annotations
@@ -26,6 +27,10 @@ _SAVED_SETTINGS = {"listen_addresses": "''", "port": "5499", "allow_in_place_tab
 _NOT_SAVED = ("pg_wal", "pg_replslot", "standby.signal", "recovery.signal", "postmaster.pid")
 # For the database, and for whatever else uses the file system.
 _RESERVE_BYTES = 100_000_000
+
+
+class NoRoom(RaftctlError):
+    """The file system is too full for a copy."""
 
 
 def remove(path: str) -> None:
@@ -54,20 +59,34 @@ class PgDirectory:
         self._parent = os.path.dirname(server.data)
         self._old = f"{server.data}.old"
         self._saving = f"{server.data}.saving"
+        self._optional = f"{server.data}.unconfirmed"
         self.new = f"{server.data}.new"
 
     def require_room(self, size: int) -> None:
+        needed = size + size // 20 + _RESERVE_BYTES
+        if shutil.disk_usage(self._parent).free <= needed:
+            self._remove_optional()
         free = shutil.disk_usage(self._parent).free
-        if free <= size + size // 20 + _RESERVE_BYTES:
-            raise RaftctlError(
+        if free <= needed:
+            raise NoRoom(
                 f"no room in {self._parent} for a copy of {size // 10**6} MB; {free // 10**6} MB are free"
             )
 
     # --- saved copies
 
-    def check_save(self) -> None:
+    def _remove_optional(self) -> None:
+        if os.path.exists(self._optional):
+            remove(self._saving)
+            self._rename(self._optional, self._saving)  # or a part of it could pass for the whole
+            remove(self._saving)
+
+    def check_save(self, *, is_optional: bool = False) -> None:
+        """An optional copy must leave the database room to double."""
         remove(self._saving)
-        self.require_room(sum(map(_measure, (*self._find_saved_files(), *self._find_needed_wal()))))
+        if is_optional:
+            self._remove_optional()
+        size = sum(map(_measure, (*self._find_saved_files(), *self._find_needed_wal())))
+        self.require_room(2 * size if is_optional else size)
 
     def _find_saved_files(self) -> list[str]:
         names = (name for name in os.listdir(self._data) if name not in _NOT_SAVED)
@@ -88,7 +107,7 @@ class PgDirectory:
                     needed.append(f"{wal}/{name}")
         return needed
 
-    def save(self) -> str:
+    def save(self, *, is_optional: bool = False) -> str:
         """Copy the data of the stopped server, and return the path of the copy."""
         saving = self._saving
         try:
@@ -106,7 +125,7 @@ class PgDirectory:
             programs.run("sync", "--file-system", saving)
             seconds, milliseconds = divmod(time.time_ns() // 10**6, 1000)
             stamp = time.strftime("%Y%m%dT%H%M%S", time.gmtime(seconds))
-            saved = f"{self._data}.saved-{stamp}.{milliseconds:03}Z"
+            saved = self._optional if is_optional else f"{self._data}.saved-{stamp}.{milliseconds:03}Z"
             self._rename(saving, saved)
         finally:
             remove(saving)

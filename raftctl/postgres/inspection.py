@@ -62,6 +62,10 @@ _SETTINGS = """select name, reset_val from pg_settings where name !~ '[.]'
 _LISTEN = """select current_setting('listen_addresses') union select * from (select setting
     from pg_file_settings where lower(name) = 'listen_addresses' order by seqno desc limit 1) last"""
 
+# With one of these, a reload changes nothing, and so cannot release the commits that wait for a lost replica.
+_CONF_ERRORS = """select 'line ' || sourceline || ' of ' || sourcefile from pg_file_settings
+    where error <> 'setting could not be applied' and sourcefile is not null"""
+
 
 def find_unheard(listen: str, vips: tuple[str, ...]) -> list[str]:
     paths = (f"/proc/sys/net/{family}/ip_nonlocal_bind" for family in ("ipv4", "ipv6"))
@@ -135,7 +139,7 @@ class Inspector:
             if is_new or time.monotonic() >= round_at_s:
                 round_at_s = time.monotonic() + ROUND_S - TICK_S / 2
                 upkeep = self._keep_primary if self._run[1] else self._keep_replica
-                steps = [upkeep, *steps, self._check_listening, self._check_databases]
+                steps = [upkeep, *steps, self._check_files, self._check_databases]
             for step in steps:
                 self._attempt(functools.partial(step, found))
             pause_s = TICK_S if is_new else max(TICK_S, _DUTY_CYCLE * (time.thread_time() - started_s))
@@ -156,7 +160,8 @@ class Inspector:
         kinds = FindingKind.UNLOGGED, FindingKind.LOGICAL_SLOTS, FindingKind.TABLESPACES
         found.update({kind: losses.get(kind, []) for kind in kinds})
 
-    def _check_listening(self, found: Found) -> None:
+    def _check_files(self, found: Found) -> None:
+        found[FindingKind.CONF_ERRORS] = [place for (place,) in self._server.query(_CONF_ERRORS)]
         missed = (
             name for (value,) in self._server.query(_LISTEN) for name in find_unheard(value, self._site.vips)
         )

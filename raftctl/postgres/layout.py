@@ -38,7 +38,7 @@ _SITE_LINE = re.compile(r"VERSION=([0-9]+) CLUSTER=([\w.-]+) PORT=([0-9]+) DATA=
 
 
 class PgCluster(NamedTuple):
-    """One cluster of pg_lsclusters(1). Only tests change the two roots."""
+    """One cluster of pg_lsclusters(1). Only tests change the roots."""
 
     version: str
     name: str
@@ -46,6 +46,8 @@ class PgCluster(NamedTuple):
     data: str
     conf_root: str = "/etc/postgresql"
     bin_root: str = "/usr/lib/postgresql"
+    run_root: str = "/run/postgresql"
+    log_root: str = "/var/log/postgresql"
 
     @property
     def label(self) -> str:
@@ -62,6 +64,18 @@ class PgCluster(NamedTuple):
     @property
     def conf(self) -> str:
         return f"{self.conf_root}/{self.label}"
+
+    @property
+    def own_conf(self) -> str:
+        return f"{self.conf}/conf.d/raftctl.conf"
+
+    @property
+    def waits_file(self) -> str:
+        return f"{self.run_root}/raftctl.conf"
+
+    @property
+    def log_file(self) -> str:
+        return f"{self.log_root}/postgresql-{self.version}-{self.name}.log"
 
     @property
     def passfile(self) -> str:

@@ -9,11 +9,13 @@ from raftctl.agent import files, programs
 from raftctl.agent.command import AgentCommand
 from raftctl.agent.verbs import DatabaseAgent, explain
 from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall, AgentSite
+from raftctl.failover.database.sync_state import SyncMode, SyncState
 from raftctl.postgres import layout, libpq, primary, setup
 from raftctl.postgres.inspection import Inspector
 from raftctl.postgres.server import EMPTY, LimitTooLow, PgServer
 from raftctl.postgres.standby import PgStandby
 from raftctl.postgres.unit import UnitControl
+from raftctl.postgres.waiting import PgWaits
 from raftctl.util.errors import not_none
 
 # A replica replays this much in about a tenth of a second.
@@ -29,13 +31,16 @@ class PostgresAgent(DatabaseAgent):
         self._server = server
         self._unit = unit
         self._inspector: Inspector | None = None
+        self._waits = PgWaits(server)
+        self._sync = SyncState(SyncMode.SYNCHRONOUS)
         self._poll = 0
 
-    def save(self, source: str) -> str:
-        return PgStandby(self._server, self._unit, source).save()
+    def save(self, source: str, *, is_kept: bool) -> str:
+        standby = PgStandby(self._server, self._unit, source)
+        return standby.save(self._waits.has_always_waited if is_kept else lambda: False)
 
-    def follow(self, source: str, promotion: str, *, may_discard: bool) -> None:
-        PgStandby(self._server, self._unit, source).follow(may_discard=may_discard)
+    def follow(self, source: str, call: AgentCall, *, may_discard: bool) -> None:
+        PgStandby(self._server, self._unit, source, "".join(call.replicas)).follow(may_discard=may_discard)
 
     def start_inspection(self) -> None:
         self._inspector = Inspector(self._server)
@@ -46,13 +51,17 @@ class PostgresAgent(DatabaseAgent):
             # The successor need not wait for the restart. systemd refuses it during a shutdown.
             line = server.demote(lambda: self._unit.order("restart"), is_planned=call.is_planned)
             return AgentAnswer(call.number, line)
+        if call.verb == "sync":
+            self._waits.require(call.replicas)
+            return AgentAnswer(call.number)
         if call.verb == "promote":
+            self._waits.clear()
             state = server.promote(call.promotion)
             primary.leave_segment(server, _SEGMENT_COPIES)
             if state.timeline.number == 2 or not self._inspector:
                 primary.update_role(server)
         elif server.awaits_copy:
-            return AgentAnswer(call.number, EMPTY)
+            return AgentAnswer(call.number, EMPTY + self._sync.render() * call.is_extended)
         else:
             try:
                 state = server.read_state()
@@ -62,9 +71,12 @@ class PostgresAgent(DatabaseAgent):
         is_asked = call.poll != self._poll
         self._poll = call.poll
         findings = self._inspector.observe(state, call.site, is_asked=is_asked) if self._inspector else ()
-        return AgentAnswer(
-            call.number, server.describe(state), False, state.backlog > _BACKLOG_BYTES, findings
-        )
+        line = server.describe(state)
+        if call.is_extended and call.verb == "position":
+            sync = self._waits.read()
+            self._sync = SyncState(sync.mode)
+            line += sync.render()
+        return AgentAnswer(call.number, line, False, state.backlog > _BACKLOG_BYTES, findings)
 
 
 class PostgresCommand(AgentCommand):

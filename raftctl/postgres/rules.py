@@ -12,12 +12,15 @@ from __future__ import annotations
 import enum
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
+
+from raftctl.failover.database.sync_state import SyncMode
 
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
 # The transaction records that leave nothing for a client to miss; see xact_identify in PostgreSQL.
 _HARMLESS_RECORD = re.compile(r"(ABORT|ASSIGNMENT|INVALIDATION)\b")
+_TRUE = ("on", "true", "yes", "1", "t", "y")
 # Besides these, PostgreSQL owns the directories that begin with "pg_".
 _DATABASE_FILES = frozenset(
     (
@@ -173,3 +176,25 @@ def merge_settings(*texts: str) -> str:
     """
     found = (re.match(r"\s*([\w.$]+).*", line) for text in texts for line in text.split("\n"))
     return "".join({each[1].lower(): f"{each[0]}\n" for each in found if each}.values())
+
+
+def judge_waiting(entries: Iterable[Sequence[str]], own_conf: str, waits_file: str) -> tuple[SyncMode, bool]:
+    """Return whether raftctl can make commits wait, and whether they then wait for the replay too.
+
+    `entries` has the name, the value and the file of settings, in the order in which the server reads them.
+    `own_conf` includes `waits_file`.
+    """
+    values = {}
+    is_last = False
+    for name, value, file in entries:
+        if file == own_conf:
+            is_last = True
+        elif file != waits_file:
+            values[name] = value.lower()
+            is_last = is_last and name != "synchronous_standby_names"
+    level = values.get("synchronous_commit", "on")
+    if values.get("synchronous_standby_names"):
+        return SyncMode.OWN, False
+    if level not in (*_TRUE, "remote_apply") or values.get("fsync", "on") not in _TRUE:
+        return SyncMode.LOWERED, False
+    return SyncMode.SYNCHRONOUS if is_last else SyncMode.OVERRIDDEN, level == "remote_apply"

@@ -149,7 +149,7 @@ class PgServer:
 
     # --- connections
 
-    def _require_postmaster(self) -> Postmaster:
+    def require_postmaster(self) -> Postmaster:
         postmaster = self.find_postmaster()
         if postmaster is None or postmaster.phase == "stopping":
             self.close()
@@ -162,7 +162,7 @@ class PgServer:
 
     def connect(self, database: str) -> PgConnection:
         """Return a new connection, which the caller closes."""
-        socket = libpq.option("host", self._require_postmaster().socket)
+        socket = libpq.option("host", self.require_postmaster().socket)
         name = libpq.option("dbname", database)
         return libpq.connect(
             f"port={self.cluster.port} user=postgres application_name=raftctl-agent{socket}{name}"
@@ -212,7 +212,7 @@ class PgServer:
     # --- verbs
 
     def read_state(self) -> PgState:
-        pid = self._require_postmaster().pid
+        pid = self.require_postmaster().pid
         ((role, lsn, replayed),) = self.query(_STATE)
         if not role:
             raise RaftctlError(f"PostgreSQL {self.cluster.label} is replaying its WAL")
@@ -236,7 +236,7 @@ class PgServer:
         return f"{role} {state.timeline.name(os.uname().nodename)} {state.offset} pid={state.pid}"
 
     def promote(self, promotion: str) -> PgState:
-        self._require_postmaster()
+        self.require_postmaster()
         marker = f"{self.data}/raftctl.promoting"
         with self.locked(_PROMOTION_S):
             # A promotion cannot be canceled, so `demote` must know of one that is under way.

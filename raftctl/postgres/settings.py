@@ -11,6 +11,8 @@ _LOCAL = re.compile(
     r"|cluster_name|data_directory|(config|hba|ident|external_pid|ssl_cert|ssl_key)_file"
     r"|dynamic_shared_memory_type"
 )
+# The value of synchronous_standby_names that raftctl gives a primary.
+_AWAITED = re.compile(r'^FIRST [0-9] \(("[0-9a-f]{16,}",?)+\)$')
 _LOOPBACK = re.compile(r"localhost|127\..*|::1|")
 _ADDRESS = re.compile(r"localhost|[0-9.]*|.*:.*")
 
@@ -29,7 +31,7 @@ def find_differences(own: Mapping[str, str], theirs: Mapping[str, str], hosts: C
         for name in sorted({*own, *theirs})
         if own.get(name) != theirs.get(name)
         and not _LOCAL.fullmatch(name)
-        and host.sub("", own.get(name, "")) != host.sub("", theirs.get(name, ""))
+        and len({host.sub("", _AWAITED.sub("", each.get(name, ""))) for each in (own, theirs)}) > 1
     ]
 
 

@@ -88,7 +88,7 @@ class HostSetup:
         self._cluster = checks.find_cluster(label)
         self._server = PgServer(self._cluster)
         self._origin = f"{self._cluster.data}/{_ORIGIN}"
-        self._own_conf = f"{self._cluster.conf}/conf.d/raftctl.conf"
+        self._own_conf = self._cluster.own_conf
         self._control_file = f"{self._cluster.conf}/pg_ctl.conf"
         self._is_stale = os.path.exists(self._cluster.stale_drop_in)
         with acting_as(USER):
@@ -297,6 +297,7 @@ class HostSetup:
                 update(self._own_conf, _STILL_LISTENS)
             else:
                 remove(self._own_conf)
+            remove(self._cluster.waits_file)
             remove(self._cluster.passfile)
             remove(self._origin)
         remove(self._cluster.drop_in)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import time
+from typing import Callable
 
 from raftctl.agent import programs
 from raftctl.failover.database.following import NOTHING_SAVED
 from raftctl.postgres import libpq, rules
-from raftctl.postgres.data_directory import PgDirectory
+from raftctl.postgres.data_directory import NoRoom, PgDirectory
 from raftctl.postgres.rules import FollowMethod, PgSource, PgState
 from raftctl.postgres.server import PgServer
 from raftctl.postgres.unit import UnitControl
@@ -31,9 +32,9 @@ def _say(line: str) -> None:
 
 
 class PgStandby:
-    """A server whose primary is on `host`. Raises `RaftctlError` or `OSError`."""
+    """A server whose primary is on `host`, and knows it by `name`. Raises `RaftctlError` or `OSError`."""
 
-    def __init__(self, server: PgServer, unit: UnitControl, host: str) -> None:
+    def __init__(self, server: PgServer, unit: UnitControl, host: str, name: str = "") -> None:
         cluster = server.cluster
         self._server = server
         self._unit = unit
@@ -41,7 +42,7 @@ class PgStandby:
         self._host = host
         self._conninfo = (
             f"host={host} port={cluster.port} user=raftctl passfile={cluster.passfile} "
-            "application_name=raftctl dbname=postgres connect_timeout=4 keepalives_idle=10 "
+            f"application_name={name or 'raftctl'} dbname=postgres connect_timeout=4 keepalives_idle=10 "
             "tcp_user_timeout=30000"
         )
         # Only the server may use its name, or a copy would count as a synchronous standby.
@@ -63,15 +64,29 @@ class PgStandby:
             int(self._ask(_SIZE)[0][0]) if with_size else 0,
         )
 
-    def save(self) -> str:
-        """Return the path of the copy, or `NOTHING_SAVED`."""
+    def save(self, is_unconfirmed: Callable[[], bool]) -> str:
+        """Return the path of the copy, or `NOTHING_SAVED` if no client was told of a commit in it."""
         if self._server.awaits_copy or (self._host and self._has_no_own_writes()):
             return NOTHING_SAVED
-        self._directory.check_save()
+        try:
+            is_optional = is_unconfirmed()
+        except RaftctlError as error:
+            _say(f"cannot tell which commits were confirmed: {error}")
+            is_optional = False
+        try:
+            self._directory.check_save(is_optional=is_optional)
+        except NoRoom as error:
+            if not is_optional:
+                raise
+            _say(f"discarding only commits that were never confirmed: {error}")
+            return NOTHING_SAVED
         with self._unit.held():
             self._server.stop()
             _say(f"copying {self._server.data}")
-            return self._directory.save()
+            path = self._directory.save(is_optional=is_optional)
+        if is_optional:
+            _say(f"commits that were never confirmed are in {path}")
+        return NOTHING_SAVED if is_optional else path
 
     def _has_no_own_writes(self) -> bool:
         """Return True if all WAL that the primary lacks is readable, and commits or prepares nothing."""

@@ -13,7 +13,8 @@ from raftctl.agent import files, programs
 from raftctl.agent.command import AgentCommand
 from raftctl.agent.verbs import DatabaseAgent
 from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall, AgentSite
-from raftctl.redis import checks, layout, setup
+from raftctl.failover.database.sync_state import SyncMode, SyncState
+from raftctl.redis import checks, layout, rules, setup
 from raftctl.redis.inspection import RedisInspector
 from raftctl.redis.server import LONG_S, READ_ONLY, RedisServer, read_conf_password
 from raftctl.util.errors import RaftctlError, not_none
@@ -46,18 +47,20 @@ class RedisAgent(DatabaseAgent):
         server = self._server
         if call.verb == "demote":
             return AgentAnswer(call.number, server.demote(is_planned=call.is_planned))
+        if call.verb == "sync":
+            raise RaftctlError("Redis cannot make writes wait")
         users = None
         if call.verb == "promote":
             info = server.promote(call.promotion)
         else:
             info, users = server.poll()
-        line = server.describe(info)
-        return AgentAnswer(call.number, line, findings=self.inspector.observe(info, users))
+        line = server.describe(info) + SyncState(SyncMode.BOUNDED).render() * call.is_extended
+        return AgentAnswer(call.number, line, False, rules.is_receiving(info), self.inspector.observe(info, users))
 
-    def follow(self, source: str, promotion: str, *, may_discard: bool) -> None:
-        self._server.follow(source, promotion)
+    def follow(self, source: str, call: AgentCall, *, may_discard: bool) -> None:
+        self._server.follow(source, call.promotion)
 
-    def save(self, source: str) -> str:
+    def save(self, source: str, *, is_kept: bool) -> str:
         server = self._server
         partial = f"{COPIES}/redis.partial"
         with contextlib.ExitStack() as cleanup:

@@ -104,6 +104,12 @@ def describe_copy(info: Info) -> str:
     )
 
 
+def is_receiving(info: Info) -> bool:
+    """Return True if a replica is in the middle of a large value, during which its offset stands still."""
+    unapplied = int(info.get("slave_read_repl_offset", 0)) - int(info["master_repl_offset"])
+    return unapplied > 1 << 16 and info.get("master_last_io_seconds_ago") in ("0", "1")
+
+
 def is_lower(limit: int, other: int) -> bool:
     """Compare two values of maxmemory, of which 0 is the highest."""
     return limit > 0 and (other == 0 or limit < other)

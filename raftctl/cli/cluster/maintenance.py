@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import threading
+import time
 from collections.abc import Iterator
 
 from raftctl import actions, client
@@ -22,6 +23,7 @@ from raftctl.actions import (
 from raftctl.cli import output
 from raftctl.cli.cluster import names
 from raftctl.cli.commands import LONGEST_WAIT_S, REPLY_S
+from raftctl.cli.waiting import retry
 from raftctl.observe.summary import pending_stops
 from raftctl.util.errors import RaftctlError
 from raftctl.util.exit_status import DONE
@@ -110,6 +112,13 @@ def pause(options: argparse.Namespace) -> int:
     """Enter maintenance mode and print where the resources are running."""
     daemon = client.find_any(options)
     reply = daemon.call(actions.PAUSE, Empty(), options.timeout)
+
+    def is_released() -> bool:
+        members = daemon.call(actions.STATUS, StatusRequest(), options.timeout).members
+        return not any(row.database and row.database.waits_for for row in members)
+
+    # The operator may go on to stop a replica, or raftctl.
+    retry(is_released, time.monotonic() + options.timeout, "paused, but commits still wait for a replica")
     name = names.look_up(daemon, options)
     done = "paused" if reply.changed else "already paused"
     place = f"resources stay on {name(reply.runs_at)}" if reply.runs_at else "no resources are running"

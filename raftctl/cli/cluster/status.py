@@ -16,7 +16,7 @@ from raftctl.cli import output
 from raftctl.cli.cluster import history
 from raftctl.failover.notify.history_entry import LEADERSHIP_EVENTS
 from raftctl.net.protocol import CommandError
-from raftctl.observe import summary
+from raftctl.observe import databases, summary
 from raftctl.observe.problems import (
     Problem,
     ProblemCode,
@@ -175,6 +175,8 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
         yield "store", f"{used} bytes of {render_size(limit)} ({100 * used // limit}%){keys}"
     yield from (("VIP", text) for text in summary.vips(status.members))
     yield from summary.database_notes(status.members)
+    if mode := databases.describe_mode(status.members, status.replication):
+        yield "replication", mode
     if drained := [row for row in status.members if row.report and row.report.drained]:
         is_held = any(row.resources.is_follower_unconfirmed for row in drained)
         hint = "" if is_held else "; to let one lead again, run: raftctl undrain NAME"

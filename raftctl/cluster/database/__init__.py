@@ -5,5 +5,6 @@
 - `fitness`, `lag`: whether the local database may be promoted, and how far it is behind
 - `position_exchange`: the positions that the servers send each other
 - `primary_store`, `sampling`: the stored record of the primary and its positions
+- `sync_set`, `stalls`, `silence`: which replicas commits wait for, and which have stopped receiving writes
 - `manual_promotion`: `raftctl promote`
 """

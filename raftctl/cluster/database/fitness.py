@@ -113,6 +113,8 @@ class FitnessJudge:
             return Fitness(context, primary, report, reports)
         is_catching_up = self._is_catching_up(now, primary, report.position)
         unfit = self._why_unfit(primary, report.position, is_catching_up=is_catching_up)
+        if unfit in (UnfitReason.NOT_SYNCED, UnfitReason.STALLED) and is_led_by_holder(self._core, context):
+            unfit = None  # a switchover has its own proof
         return Fitness(context, primary, report, reports, unfit, is_catching_up)
 
     def _own_report(self, now: Instant) -> DatabaseReport:
@@ -129,13 +131,25 @@ class FitnessJudge:
         if is_led_by_holder(self._core, context):
             return primary
         if primary.host and not context.record.is_managed:
-            primary = primary._replace(may_have_gaps=True)
+            primary = rules.lose_sight(primary)
+        if primary.former and not primary.term and self._was_never_promoted(primary, context, reports):
+            primary = primary._replace(synced=primary.former, former=())
         heirs = [
             each for each, report in reports.items() if rules.succeeds_by_emergency(primary, each, report)
         ]
         if heirs and not context.is_paused:
             return rules.inherit(primary, primary.host if primary.host in heirs else min(heirs))
         return primary
+
+    def _was_never_promoted(
+        self, primary: PrimaryRecord, context: PromotionContext, reports: Mapping[Instance, DatabaseReport]
+    ) -> bool:
+        """Return True if the nominated host has stopped, and still has the history of its nomination."""
+        frame = self._exchange.heard.get(primary.host, PositionFrame())
+        stopped = context.report.stopped_through if primary.host == self._own else frame.stopped
+        position = reports.get(primary.host, DatabaseReport()).position
+        has_stopped = context.record.instance == primary.host and stopped >= context.record.index
+        return has_stopped and position.is_known and position.history == primary.nominated
 
     def _is_catching_up(self, now: Instant, primary: PrimaryRecord, position: DataPosition) -> bool:
         progress = (primary.promotion, primary.is_final, position)

@@ -14,11 +14,13 @@ from raftctl.cluster.peers.transport import Transport
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.failover.database.findings import FindingKind, summarize
 from raftctl.failover.database.rules import DatabaseReport, UnfitReason
+from raftctl.failover.database.sync_state import SyncState
 from raftctl.raft.messages import Instance, sanitize_text
 from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.quantities import SECOND
 
 # A node advances at least once a second, so this outlasts one lost frame.
+_NAME_LIMIT = 8
 _HEARD_NS = 2_500_000_000
 # These keep a frame within the size of a record.
 _TEXT_LIMIT = 200
@@ -55,6 +57,7 @@ def _clean(report: DatabaseReport) -> DatabaseReport:
         progress=clean(report.progress),
         error=clean(report.error),
         saved=tuple(map(clean, report.saved[-_COPY_LIMIT:])),
+        sync=SyncState(report.sync.mode, report.sync.waits[:_NAME_LIMIT]),  # only its own node needs the rest
         findings=tuple(
             summarize(each.kind, each.names, has_more=each.has_more)
             for each in report.findings[: len(FindingKind)]

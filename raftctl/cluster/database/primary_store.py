@@ -7,7 +7,7 @@ from typing import Callable
 
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.cluster.store.applier import Applier
-from raftctl.failover.database.rules import PrimaryRecord
+from raftctl.failover.database.rules import PrimaryRecord, lose_sight
 from raftctl.kv.command_format import encode_delete, encode_put
 from raftctl.kv.rules import REPLICATION_KEY
 from raftctl.kv.state_machine import Store
@@ -51,7 +51,7 @@ def carry_over(store: Store, index: int, former: Instance, instance: Instance) -
     if value is not None:
         primary = _parse(value)
         host = instance if former and primary.host == former else primary.host or _UNREADABLE.host
-        primary = primary._replace(host=host, is_final=False, may_have_gaps=True, chosen="")
+        primary = lose_sight(primary)._replace(host=host, is_final=False, chosen="", kept=())
         store.apply(index, encode_put(REPLICATION_KEY, encode_record(primary)))
 
 
@@ -63,7 +63,7 @@ class PrimaryStore:
         self._applier = applier
         self._value: bytes | None = None
         self._proposed = Position(0, 0)
-        self.current = PrimaryRecord()
+        self.current = self.committed = PrimaryRecord()
         self.changed_at = LONG_AGO
 
     @property
@@ -85,6 +85,8 @@ class PrimaryStore:
             self._value = _find_value(self._applier().store)
             self.current = PrimaryRecord() if self._value is None else _parse(self._value)
             self.changed_at = now
+        if not self.is_pending:
+            self.committed = self.current
 
     def write(self, now: Instant, primary: PrimaryRecord | None, *, is_vital: bool = True) -> bool:
         """Append `primary` to the log, or delete the key if it is None. Return False if that is refused.

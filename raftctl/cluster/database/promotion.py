@@ -26,9 +26,13 @@ from raftctl.cluster.database.position_exchange import PositionExchange, Positio
 from raftctl.cluster.database.primary_store import PrimaryStore
 from raftctl.cluster.database.promotion_check import PromotionCheck, PromotionState
 from raftctl.cluster.database.sampling import PrimarySampler
+from raftctl.cluster.database.silence import SilenceWatch
+from raftctl.cluster.database.stalls import StallWatch
+from raftctl.cluster.database.sync_set import SyncSet
 from raftctl.cluster.peers.reach import Reach
 from raftctl.cluster.peers.transport import Transport
 from raftctl.cluster.store.requests import NodeResponse
+from raftctl.failover.causes import Reason
 from raftctl.failover.database.findings import find_loss
 from raftctl.failover.database.rules import (
     DatabaseRole,
@@ -37,7 +41,9 @@ from raftctl.failover.database.rules import (
     ReplicationView,
     ServerDatabase,
     UnfitReason,
+    find_distrust,
 )
+from raftctl.failover.database.sync_state import SyncMode
 from raftctl.failover.model import DATABASE, Eligibility, State
 from raftctl.raft.core import Core
 from raftctl.raft.inputs import LEADER
@@ -74,6 +80,7 @@ class Promotions:
         reach: Reach,
         listed: tuple[str, ...],
         max_lag_ns: int,
+        heartbeat_ns: int,
     ) -> None:
         """`listed` is `clusterNodes`. `max_lag_ns` is 0 if this host has no database."""
         self._own = own
@@ -88,6 +95,9 @@ class Promotions:
         self.fitness = Fitness()  # judged anew in each tick, and after a nomination or an operator's choice
         self.choices = OperatorChoices(own, core, store, self.exchange)
         self.check = PromotionCheck(own, core, store, self.exchange, transport)
+        self._silence = SilenceWatch(core, heartbeat_ns)
+        self.sync = SyncSet(own, core, store, self.exchange, self._silence)
+        self._stalls = StallWatch(own, core, store, self.exchange, self._silence)
         self._lag = LagMeter(store, self.exchange)
         self._promotion_record = 0  # the takeover record that follows this process's last nomination
         self._urgent_until = LONG_AGO
@@ -100,7 +110,9 @@ class Promotions:
     @property
     def has_new_record(self) -> bool:
         """Whether `advance` has yet to see a change of the stored record."""
-        return self.has_database and self.store.is_outdated
+        store = self.store
+        has_committed = not store.is_pending and store.committed.change != store.current.change
+        return self.has_database and (store.is_outdated or has_committed)
 
     def receive(self, now: Instant, instance: Instance, body: bytes) -> None:
         """Handle a POSITION frame; may raise `ProtocolError`."""
@@ -168,7 +180,10 @@ class Promotions:
         has_expired = self.choices.has_expired(now)
         if context.is_holding and self._is_nominated:
             is_polled = context.report.state in (State.STARTING, State.RUNNING)
-            return self._sampler.advance(now, self._core.term, context.record, is_polled=is_polled)
+            # The lists go first, because commits may be waiting, and a sample waits for any other write.
+            again = self._watch_replicas(now)
+            due = self._sampler.advance(now, self._core.term, context.record, is_polled=is_polled)
+            return min(filter(None, (again, due)), default=None)
         if has_expired:
             self.store.write(now, stored._replace(chosen="", chosen_history=""))
         elif self.fitness.primary != stored:
@@ -176,6 +191,25 @@ class Promotions:
         elif not self.store.is_pending and self._is_abandoned(now):
             self.store.write(now, None, is_vital=False)
         return None
+
+    def _watch_replicas(self, now: Instant) -> Instant | None:
+        stored = self.store.current
+        context = self.fitness.context
+        if not stored.term or stored.is_final or self.fitness.report.record != context.record.index:
+            return self._silence.plan(now, ())
+        has_lost_link = any(each.reason is Reason.INTERFACE_DOWN for each in context.report.problems)
+        self._silence.observe(now, is_cut_off=has_lost_link or self._reach.has_only_second_network(now))
+        wanted = self.sync.advance(now, self.fitness)._replace(
+            stalled=self._stalls.advance(now, self.fitness)
+        )
+        if wanted != stored and not self._sampler.amend(now, wanted):
+            return now.plus(_POLL_NS)
+        return self._silence.plan(now, wanted.awaited)
+
+    def commits_wait_for(self, now: Instant, instance: Instance) -> bool:
+        return (
+            self.fitness.context.is_holding and self._is_nominated and self.sync.is_waiting_for(now, instance)
+        )
 
     def _is_abandoned(self, now: Instant) -> bool:
         """Return True if no server has a database any more. Its frame would precede its acknowledgment."""
@@ -312,6 +346,8 @@ class Promotions:
             )
             frames[self._own] = self.exchange.send(now, own)
         is_awaited = any(frame.is_urgent for frame in self.exchange.heard.values())
+        committed = self.store.committed
+        is_own = self._is_nominated and committed.promotion == self.store.current.promotion
         status = ReplicationStatus(
             ReplicationView(
                 self.store.current,
@@ -321,21 +357,39 @@ class Promotions:
                 self._reach.choose_address(primary.host, source) if source else "",
                 self.exchange.poll,
                 is_awaited or (is_urgent and not context.is_holding),
+                self._own if primary.sync_limit else "",
+                committed.change if is_own else 0,
+                committed.awaited if is_own else (),
             ),
             is_serving,
-            tuple(self._describe(each, frames[each]) for each in sorted(frames)),
+            tuple(self._describe(each, frames[each], is_serving=is_serving) for each in sorted(frames)),
+            self._find_mode(frames),
         )
         self.status = status if self.is_used else None
 
-    def _describe(self, instance: Instance, frame: PositionFrame) -> ServerDatabase:
+    def _find_mode(self, frames: dict[Instance, PositionFrame]) -> SyncMode:
+        primary = self.fitness.primary
+        if primary.sync_limit:
+            return SyncMode.SYNCHRONOUS
+        frame = frames.get(primary.host) or next(iter(frames.values()), PositionFrame())
+        return SyncMode.MIXED if frame.report.sync.mode is SyncMode.SYNCHRONOUS else frame.report.sync.mode
+
+    def _describe(self, instance: Instance, frame: PositionFrame, *, is_serving: bool) -> ServerDatabase:
+        primary = self.fitness.primary
         position = frame.report.position
-        last = [each for each in self.fitness.primary.samples[-1:] if each.history == position.history]
+        last = [each for each in primary.samples[-1:] if each.history == position.history]
+        # While the primary serves, a replica judges itself only for a switchover.
+        distrust = find_distrust(primary, instance) if is_serving else None
+        is_intended = self.fitness.context.is_paused or 0 < primary.sync_limit <= len(primary.synced)
         return ServerDatabase(
             instance,
             frame.report,
-            frame.unfit,
+            frame.unfit or (None if is_intended else distrust),
             frame.lag_ms,
             max(last[0].offset - position.offset, 0) if last else None,
-            frame.is_host_eligible and not frame.unfit and position.role is DatabaseRole.REPLICA,
+            frame.is_host_eligible
+            and not (frame.unfit or distrust)
+            and position.role is DatabaseRole.REPLICA,
             self.choices.offer(instance, self.fitness),
+            instance in primary.synced,
         )

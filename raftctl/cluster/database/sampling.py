@@ -73,7 +73,7 @@ class PrimarySampler:
         )
         if not record.is_managed and primary.samples and primary.samples[-1].history != position.history:
             # An operator may have replaced the data.
-            primary = primary._replace(samples=(), forks=(), inherited=())
+            primary = primary._replace(samples=(), forks=(), inherited=(), kept=())
         age_ms = now.since(self._covered_at) // MILLISECOND if self._covered_at else self._max_lag_ms
         primary = age_samples(add_sample(primary, position, age_ms), 0, self._max_lag_ms)
         return primary._replace(may_have_gaps=False, is_final=False)
@@ -93,6 +93,11 @@ class PrimarySampler:
         self._covered_at = self._exchange.reported_at
         self._refused_at = None
         return None
+
+    def amend(self, now: Instant, primary: PrimaryRecord) -> bool:
+        """Store the current record with other lists of replicas. Return False if that is refused."""
+        elapsed_ms = now.since(self._store.changed_at) // MILLISECOND
+        return self._store.write(now, age_samples(primary, elapsed_ms, self._max_lag_ms))
 
     def _give_up(self, now: Instant) -> None:
         """Store that the samples may have a gap."""

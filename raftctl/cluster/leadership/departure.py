@@ -5,6 +5,7 @@ before it exits (LEAVING), and the leader answers at once (LEAVING_REPLY):
 
 - If the voters that respond and are not stopping are a majority, the follower may go.
 - Otherwise the leader stops its resources under the lease, and the follower may go once they have stopped.
+- A synchronous replica also stays until commits no longer wait for it, so that its reboot stalls none.
 
 Only the leader decides, so two followers cannot each count on the other. A follower reports that it is
 stopping (`EligibilityReport`) before it asks, and that stands until its next process connects.
@@ -15,6 +16,7 @@ exits, and P6.4 applies.
 
 from __future__ import annotations
 
+from raftctl.cluster.database.promotion import Promotions
 from raftctl.cluster.hello import LEAVING, LEAVING_REPLY
 from raftctl.cluster.leadership.role import LeaderRole
 from raftctl.cluster.peers.transport import Transport
@@ -36,11 +38,18 @@ class Departures:
     """Both sides of the exchange. Call only within a tick."""
 
     def __init__(
-        self, core: Core, applier: Applier, leadership: LeaderRole, transport: Transport, timing: Timing
+        self,
+        core: Core,
+        applier: Applier,
+        leadership: LeaderRole,
+        promotions: Promotions,
+        transport: Transport,
+        timing: Timing,
     ) -> None:
         self._core = core
         self._applier = applier
         self._leadership = leadership
+        self._promotions = promotions
         self._transport = transport
         self._timing = timing
         self._short_term = 0  # the term in which this leader was asked by a voter that it cannot spare
@@ -61,6 +70,7 @@ class Departures:
             if instance in self._core.configuration.voters:
                 self._short_term = self._core.term
             must_stay = bool(self.yield_reason(now)) and not self._leadership.has_finished_stop
+            must_stay = must_stay or self._promotions.commits_wait_for(now, instance)
             self._transport.to(address, LEAVING_REPLY, _STAY if must_stay else _GO)
 
     def yield_reason(self, now: Instant) -> str:
@@ -99,7 +109,7 @@ class Departures:
         is_first = self._answered == self._began
         self._answered = now
         self.is_waiting = body == _STAY
-        cause = f"{self._core.name(instance)} needs this vote until it has stopped its resources"
+        cause = f"{self._core.name(instance)} still needs this host, for its vote or for its replica"
         return [Decision(cause, "delays the shutdown")] if is_first and self.is_waiting else []
 
     def advance(self, now: Instant) -> list[Decision]:

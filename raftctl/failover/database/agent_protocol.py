@@ -21,7 +21,7 @@ class AgentSite(NamedTuple):
 
 
 class AgentCall(NamedTuple):
-    """`position`, `promote` or `demote`. `poll` is `ReplicationView.poll`."""
+    """A verb. `poll` is `ReplicationView.poll`. `is_extended`: the position may carry a `SyncState`."""
 
     number: int
     verb: str
@@ -29,6 +29,8 @@ class AgentCall(NamedTuple):
     is_planned: bool = False
     poll: int = 0
     site: AgentSite = AgentSite()
+    is_extended: bool = False
+    replicas: tuple[str, ...] = ()
 
 
 class AgentAnswer(NamedTuple):

@@ -22,6 +22,7 @@ class FindingKind(enum.Enum):
     SETTINGS = "settings"
     UNUSABLE = "unusable_databases"
     UNHEARD = "unheard_addresses"
+    CONF_ERRORS = "configuration_errors"
     USERS = "users"
     COMMANDS = "commands"
 
@@ -50,6 +51,10 @@ _WORDING = {
     FindingKind.SETTINGS: (
         "the database differs from the primary{host} in {}",
         "make the change on each server, also one of ALTER SYSTEM or CONFIG SET, and put it into effect",
+    ),
+    FindingKind.CONF_ERRORS: (
+        "PostgreSQL can neither reload nor start, because of an error in {}",
+        "fix it now; as a primary, it could not stop waiting for a replica that fails",
     ),
     FindingKind.USERS: (
         "a switchover would lock out the users {}, which are not as on the primary{host}",

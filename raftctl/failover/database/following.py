@@ -30,6 +30,8 @@ class LocalData(NamedTuple):
     copies: tuple[str, ...] = ()
     needless_for: str = ""
     """The promotion that has every write, so that `save` made no copy. Any other needs a new `save`."""
+    is_only_ahead: bool = False
+    """`is_diverged` only because `save` was due, so all its writes were made under `follows`."""
 
     def after_emergency(self) -> LocalData:
         return LocalData(self.follows, is_diverged=True, was_emergency_primary=True, copies=self.copies)
@@ -73,14 +75,20 @@ def choose_step(
 def finish_step(data: LocalData, promotion: str) -> LocalData:
     """Return the data after a successful `follow` for `promotion`."""
     return data._replace(
-        follows=promotion, is_diverged=False, saved_for="", needless_for="", is_copying=False
+        follows=promotion,
+        is_diverged=False,
+        saved_for="",
+        needless_for="",
+        is_copying=False,
+        is_only_ahead=False,
     )
 
 
 def prepare_step(data: LocalData, step: FollowStep, promotion: str) -> LocalData:
     """Return what must be on disk before the verb of `step` runs for `promotion`."""
     if step is FollowStep.SAVE:
-        return data._replace(is_diverged=True, is_copying=True)
+        is_only_ahead = data.is_only_ahead or not data.is_diverged
+        return data._replace(is_diverged=True, is_copying=True, is_only_ahead=is_only_ahead)
     if step is FollowStep.REPLACE and data.needless_for == promotion:
         return data._replace(is_copying=True)  # it counts as diverged until `follow` has succeeded
     if step is FollowStep.REPLACE:

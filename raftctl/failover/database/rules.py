@@ -24,6 +24,7 @@ import re
 from typing import Annotated, NamedTuple
 
 from raftctl.failover.database.findings import DatabaseFinding
+from raftctl.failover.database.sync_state import SyncMode, SyncState
 
 # In place of a history: the database has data but has forgotten its position, or it has no data.
 UNKNOWN = "unknown"
@@ -31,7 +32,7 @@ EMPTY = "empty"
 
 _LINE = re.compile(
     r"(?:(primary|replica) (?!unknown |empty )([!-~]{1,128}) ([0-9]{1,20})|replica (unknown|empty))"
-    r"(?: pid=([0-9]{1,9}))?"
+    r"(?: pid=([0-9]{1,9}))?(?: (?:waits|async)=.*)?"
 )
 # The length of each list in a `PrimaryRecord`, which is written up to once a second.
 _LIST_LIMIT = 16
@@ -89,6 +90,20 @@ class PrimaryRecord(NamedTuple):
     chosen: str = ""
     """The instance that an operator wants promoted, for as long as its history is `chosen_history`."""
     chosen_history: str = ""
+    sync_limit: int = 0
+    """Unless 0, a failover promotes only `host` or one of `synced`; see `cluster/database/sync_set.py`."""
+    awaited: tuple[str, ...] = ()
+    """The instances for which each commit is to wait."""
+    change: int = 0
+    """Counts the changes of `awaited` under this nomination."""
+    synced: tuple[str, ...] = ()
+    """The instances other than `host` that have every confirmed commit."""
+    former: tuple[str, ...] = ()
+    """Those that had at the nomination. They still have if it turns out that `host` was never promoted."""
+    kept: tuple[str, ...] = ()
+    """The earlier promotions of which this one has every confirmed commit."""
+    stalled: tuple[str, ...] = ()
+    """The instances that have stopped receiving writes; see `cluster/database/stalls.py`."""
 
 
 class DatabaseActivity(enum.Enum):
@@ -113,6 +128,7 @@ class Verb(enum.Enum):
     DEMOTE = "demote"
     SAVE = "save"
     FOLLOW = "follow"
+    SYNC = "sync"
 
 
 class VerbError(NamedTuple):
@@ -163,6 +179,9 @@ class DatabaseReport(NamedTuple):
     is_replaying: bool = False
     """A promotion would first have to apply much of what this replica has received."""
     findings: tuple[DatabaseFinding, ...] = ()
+    sync: SyncState = SyncState()
+    confirmed: int = 0
+    """The `PrimaryRecord.change` for which `sync` has succeeded. `position` was taken after that."""
 
 
 class ReplicationView(NamedTuple):
@@ -177,6 +196,11 @@ class ReplicationView(NamedTuple):
     """When this changes, run `position` now."""
     is_urgent: bool = False
     """A switchover or takeover waits for this database to catch up, so poll it quickly."""
+    name: str = ""
+    """Under this name, the replica must acknowledge commits; "" unless replication is synchronous."""
+    change: int = 0
+    awaited: tuple[str, ...] = ()
+    """As in the last *committed* record, if that is this host's nomination. `primary` may be uncommitted."""
 
 
 class UnfitReason(enum.Enum):
@@ -191,6 +215,8 @@ class UnfitReason(enum.Enum):
     LAGGING = "lagging"
     UNWATCHED = "unwatched"
     INCOMPLETE = "incomplete"
+    NOT_SYNCED = "not_synced"
+    STALLED = "stalled"
 
     def describe(self) -> str:
         """Return a phrase that can follow "the database"."""
@@ -204,6 +230,8 @@ class UnfitReason(enum.Enum):
             UnfitReason.LAGGING: "is too far behind the primary",
             UnfitReason.UNWATCHED: "may lack writes, as the primary's last position is not known",
             UnfitReason.INCOMPLETE: "lacks the primary's last writes",
+            UnfitReason.NOT_SYNCED: "may lack confirmed commits, as the primary does not wait for it",
+            UnfitReason.STALLED: "has stopped receiving the primary's writes",
         }[self]
 
 
@@ -217,6 +245,7 @@ class ServerDatabase(NamedTuple):
     lag_offset: int | None  # its distance from the last sample; None unless it has that history
     can_take_over: bool  # it is a fit replica, on a host that is otherwise eligible
     offer: str  # changes with anything that could make an operator choose differently
+    is_synced: bool = False
 
 
 class ReplicationStatus(NamedTuple):
@@ -225,6 +254,7 @@ class ReplicationStatus(NamedTuple):
     view: ReplicationView
     is_serving: bool
     servers: tuple[ServerDatabase, ...]
+    mode: SyncMode = SyncMode.UNSUPPORTED
 
 
 def parse_position(line: str) -> tuple[DataPosition, int]:
@@ -291,7 +321,30 @@ def succeeds_by_emergency(primary: PrimaryRecord, host: str, report: DatabaseRep
 
 def inherit(primary: PrimaryRecord, heir: str) -> PrimaryRecord:
     """Return the record in which `heir` is the last primary, with writes that no sample covers."""
-    return primary._replace(host=heir, term=0, nominated="", is_final=False, may_have_gaps=True)
+    return lose_sight(primary)._replace(host=heir, term=0, nominated="", is_final=False, kept=())
+
+
+def lose_sight(primary: PrimaryRecord) -> PrimaryRecord:
+    """Return the record for a primary that may have taken and confirmed writes on its own."""
+    return primary._replace(may_have_gaps=True, synced=(), former=())
+
+
+def has_all_confirmed(primary: PrimaryRecord, host: str, position: DataPosition) -> bool:
+    """Return True if the database of `host` provably has every confirmed commit."""
+    return host in primary.synced or (primary.is_final and is_complete(primary, position))
+
+
+def find_distrust(primary: PrimaryRecord, host: str) -> UnfitReason | None:
+    """Return why the replica on `host` may be promoted only with the primary's final position, or None."""
+    if host == primary.host or host in primary.synced:
+        return None
+    return (
+        UnfitReason.NOT_SYNCED
+        if primary.sync_limit
+        else UnfitReason.STALLED
+        if host in primary.stalled
+        else None
+    )
 
 
 def _is_continuation(primary: PrimaryRecord, host: str, position: DataPosition) -> bool:
@@ -320,9 +373,12 @@ def why_unfit(primary: PrimaryRecord, host: str, position: DataPosition) -> Unfi
         return UnfitReason.DIVERGED
     if not count_reached(primary, position):
         return UnfitReason.LAGGING
+    distrust = find_distrust(primary, host)
     if primary.is_final:
-        return None if primary.has_failed or is_complete(primary, position) else UnfitReason.INCOMPLETE
-    return UnfitReason.UNWATCHED if primary.may_have_gaps and host != primary.host else None
+        is_excused = primary.has_failed and not distrust
+        return None if is_excused or is_complete(primary, position) else UnfitReason.INCOMPLETE
+    is_unwatched = primary.may_have_gaps and host not in (primary.host, *primary.synced)
+    return UnfitReason.UNWATCHED if is_unwatched else distrust
 
 
 def may_be_first(position: DataPosition, others: list[DataPosition]) -> bool:
@@ -350,7 +406,13 @@ def rank_data(primary: PrimaryRecord, host: str, position: DataPosition) -> tupl
 
 def nominate(primary: PrimaryRecord, host: str, position: DataPosition, promotion: str) -> PrimaryRecord:
     """Return the record for a promotion of `host`. Whatever it lacks is no longer part of the history."""
-    fresh = PrimaryRecord(host, promotion, nominated=position.history)
+    fresh = PrimaryRecord(host, promotion, nominated=position.history, sync_limit=primary.sync_limit)
+    if primary.sync_limit and not primary.chosen:
+        # Promoting a primary keeps its history, so nothing would show that it has confirmed commits.
+        if position.role is DatabaseRole.REPLICA:
+            fresh = fresh._replace(former=tuple(sorted({primary.host, *primary.synced} - {host})))
+        if has_all_confirmed(primary, host, position):
+            fresh = fresh._replace(kept=(*primary.kept, primary.promotion)[-_LIST_LIMIT:])
     has_restarted = host == primary.host and position.history == UNKNOWN
     if primary.is_final and (has_restarted or is_complete(primary, position)):
         last = primary.samples[-1] if has_restarted else DataSample(position.history, position.offset)

@@ -8,7 +8,8 @@ The node decides who is promoted and whom to follow (`rules.py`). What must stay
 - `follow` runs only if the primary has all local data, or that data is saved. It never outlasts the promotion
   for which that was decided.
 - A primary that is none of the controller's or the operator's business is demoted, and counts as diverged.
-- Verbs do not overlap, except that a poll is killed and not waited for if `promote` or `demote` is due.
+- `sync` runs only for a committed list, and a report claims it only with a position that was taken afterward.
+- Verbs do not overlap, except that a poll is abandoned if `promote`, `demote` or `sync` is due.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from raftctl.failover.database.rules import (
     Verb,
     VerbError,
 )
+from raftctl.failover.database.sync_state import DEFAULT_SYNC_LIMIT, SyncState, parse_sync
 from raftctl.failover.health import backoff_ns
 from raftctl.failover.model import DATABASE, AgentMode, Call, Completed, Fault, Now
 from raftctl.util.errors import not_none, require
@@ -45,6 +47,7 @@ POSITION_TIMEOUT_NS = 5 * SECOND
 POLL_NS = SECOND
 URGENT_POLL_NS = 20 * MILLISECOND
 FOLLOW_AGAIN_NS = 10 * SECOND
+_SYNC_AGAIN_NS = SECOND
 # A primary has failed after this many polls in a row without an answer.
 FALL = 3
 # Limits the report. The log names every copy.
@@ -69,6 +72,9 @@ class VerbRun(NamedTuple):
     source: str = ""
     may_discard: bool = False
     is_planned: bool = False
+    replicas: tuple[str, ...] = ()  # `sync`: whom to wait for; `follow`: the name of this one, if any
+    change: int = 0
+    is_kept: bool = False  # `save`: the primary has every commit that this database has confirmed
 
 
 class VerbControl(enum.Enum):
@@ -141,6 +147,7 @@ class _Attachment(NamedTuple):
     promotion: str = ""
     source: str = ""
     pid: int = 0
+    replicas: tuple[str, ...] = ()
 
 
 class VerbScheduler:
@@ -150,7 +157,10 @@ class VerbScheduler:
     process `pid`. `data` is None until the file has been read. Without it, only a stop runs any verb.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, sync_limit: int = DEFAULT_SYNC_LIMIT) -> None:
+        self._sync_limit = sync_limit
+        self._confirmed = self._abandoned_for = 0  # values of `ReplicationView.change`
+        self._sync_at_ns = 0
         self.phase = DatabasePhase.STANDBY
         self.mode = AgentMode.SUSPENDED
         self.data: LocalData | None = None
@@ -222,6 +232,8 @@ class VerbScheduler:
         self._view = view
         if (view.source, view.primary.promotion) != (before.source, before.primary.promotion):
             self._poll_at_ns = self._retry_at_ns = self._failures = 0
+        if view.change != before.change:
+            self._sync_at_ns = 0
         if view.poll != before.poll or view.is_urgent > before.is_urgent:
             self._poll_at_ns = 0
 
@@ -252,8 +264,9 @@ class VerbScheduler:
             return
         self._promotion = self._view.primary.promotion
         self._is_journaled = self._has_failed = False
+        self._confirmed = self._abandoned_for = 0
         self.data = self.data._replace(
-            follows=self._promotion, saved_for="", needless_for="", is_copying=False
+            follows=self._promotion, saved_for="", needless_for="", is_copying=False, is_only_ahead=False
         )
 
     def proceed(self) -> None:
@@ -281,7 +294,14 @@ class VerbScheduler:
             is_down = position.role is DatabaseRole.DOWN
             failure = failure or VerbError(run.verb.value, "its last line is not a position")
             self._poll_error = failure.encode() if is_down else ""
-            self._on_position(now, position, pid)
+            sync = self._report.sync if is_down else parse_sync(line, self._sync_limit)
+            self._on_position(now, position, pid, sync)
+            return
+        if run.verb is Verb.SYNC:
+            self._error = failure._replace(output=line).encode() if failure and not was_interrupted else ""
+            self._confirmed = 0 if failure or was_interrupted else run.change
+            self._sync_at_ns = now.ns + _SYNC_AGAIN_NS if failure else 0
+            self._poll_at_ns = 0
             return
         if run.verb in _ACTIVITIES:
             self._report = self._report._replace(activity=DatabaseActivity.NONE, since=0.0)
@@ -305,7 +325,7 @@ class VerbScheduler:
         position, pid = rules.parse_position(line)
         # A database that has crashed has no final position that is worth a successor's wait.
         if position.role is not DatabaseRole.DOWN or self._has_failed:
-            self._on_position(now, position, pid)
+            self._on_position(now, position, pid, self._report.sync._replace(waits=(), acked=()))
 
     def _on_copy_end(self, now: Now, run: VerbRun, failure: VerbError | None, line: str) -> None:
         data = not_none(self.data)
@@ -322,17 +342,19 @@ class VerbScheduler:
             self.data = LocalData(saved_for=run.promotion, saved_at=saved_at, is_copying=True, copies=copies)
         else:
             self.data = finish_step(data, run.promotion)
-            self._followed = _Attachment(run.promotion, run.source, self.pid)
+            self._followed = _Attachment(run.promotion, run.source, self.pid, run.replicas)
             self._failures = 0
             self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS
 
-    def _on_position(self, now: Now, position: DataPosition, pid: int) -> None:
+    def _on_position(self, now: Now, position: DataPosition, pid: int, sync: SyncState) -> None:
         is_primary = position.role is DatabaseRole.PRIMARY
         is_down = position.role is DatabaseRole.DOWN
         if position.is_known and position.history != self._report.position.history:
             # A primary can begin a new history by itself, and its replica may show it before the record does.
             self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS
-        self._report = self._report._replace(position=position, poll=self._poll_number)
+        self._report = self._report._replace(
+            position=position, poll=self._poll_number, sync=sync, confirmed=self._confirmed
+        )
         self.has_news = True
         self._misses = self._misses + 1 if is_down else 0
         self.pid = self.pid if is_down else pid
@@ -411,7 +433,12 @@ class VerbScheduler:
         if self._is_interrupted:
             return None
         if run.verb is Verb.POSITION:
-            return VerbControl.ABANDON if is_switching else None
+            # Commits may be waiting. But a `sync` that keeps failing must not starve the polls.
+            is_urgent = self._must_sync(now) and self._abandoned_for != self._view.change
+            self._abandoned_for = self._view.change if is_urgent else self._abandoned_for
+            return VerbControl.ABANDON if is_switching or is_urgent else None
+        if run.verb is Verb.SYNC:
+            return VerbControl.KILL if is_switching else None
         if run.verb is Verb.DEMOTE:
             return VerbControl.KILL if run.is_planned and not now.lease_ns else None
         if run.verb is Verb.PROMOTE and self.phase is not DatabasePhase.PROMOTING:
@@ -424,6 +451,10 @@ class VerbScheduler:
         must_end = is_switching or is_outdated or self.mode in (AgentMode.SUSPENDED, AgentMode.EMERGENCY)
         return VerbControl.TERMINATE if must_end else None
 
+    def _must_sync(self, now: Now) -> bool:
+        is_new = self.phase is DatabasePhase.PRIMARY and self._view.change not in (0, self._confirmed)
+        return is_new and self._is_due(now, self._sync_at_ns)
+
     def _next_run(self, now: Now) -> VerbRun | None:
         if self.phase is DatabasePhase.PROMOTING:
             return VerbRun(Verb.PROMOTE, self._promotion)
@@ -433,6 +464,8 @@ class VerbScheduler:
             return VerbRun(Verb.POSITION)
         if self.data is None:
             return None
+        if self._must_sync(now):
+            return VerbRun(Verb.SYNC, replicas=self._view.awaited, change=self._view.change)
         if self._is_due(now, self._poll_at_ns):
             return VerbRun(Verb.POSITION)
         if self.phase is not DatabasePhase.STANDBY or self.mode is not AgentMode.STANDBY:
@@ -448,11 +481,12 @@ class VerbScheduler:
         primary = self._view.primary
         source = self._view.source
         self.data = data = data._replace(was_emergency_primary=False)  # another host serves
+        names = (self._view.name,) if self._view.name else ()
         step = choose_step(
             primary,
             self._report.position,
             data,
-            is_attached=self._followed == _Attachment(primary.promotion, source, self.pid),
+            is_attached=self._followed == _Attachment(primary.promotion, source, self.pid, names),
             may_repeat=now.ns >= self._repeat_at_ns,
         )
         if step is FollowStep.NOTHING or not self._is_due(now, self._retry_at_ns):
@@ -460,8 +494,10 @@ class VerbScheduler:
         self.data = prepare_step(data, step, primary.promotion)
         if not self._is_durable:
             return None
-        verb = Verb.SAVE if step is FollowStep.SAVE else Verb.FOLLOW
-        return VerbRun(verb, primary.promotion, source, may_discard=step is FollowStep.REPLACE)
+        if step is FollowStep.SAVE:
+            is_kept = self.data.is_only_ahead and data.follows in primary.kept
+            return VerbRun(Verb.SAVE, primary.promotion, source, is_kept=is_kept)
+        return VerbRun(Verb.FOLLOW, primary.promotion, source, step is FollowStep.REPLACE, replicas=names)
 
     def _begin(self, now: Now, run: VerbRun) -> None:
         self.running = run

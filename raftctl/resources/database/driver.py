@@ -22,6 +22,7 @@ from raftctl.failover.database.scheduler import (
     VerbRun,
     VerbScheduler,
 )
+from raftctl.failover.database.sync_state import PROTOCOL
 from raftctl.failover.model import DATABASE, AgentMode, Call, Exited, Now, Script, Spawned
 from raftctl.failover.notify.events import Facts, HookInput
 from raftctl.resources.context import NodeContext
@@ -39,7 +40,12 @@ from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.process_id import Group
 from raftctl.util.quantities import DAY, render_duration
 
-_TIMEOUTS_NS = {Verb.POSITION: POSITION_TIMEOUT_NS, Verb.SAVE: DAY, Verb.FOLLOW: DAY}
+_TIMEOUTS_NS = {
+    Verb.POSITION: POSITION_TIMEOUT_NS,
+    Verb.SYNC: POSITION_TIMEOUT_NS,
+    Verb.SAVE: DAY,
+    Verb.FOLLOW: DAY,
+}
 # Polls that wait for a hung disk survive SIGKILL. Beyond this many, a poll fails without a process.
 _STUCK_LIMIT = 8
 
@@ -55,6 +61,9 @@ def prepare_verb(
         "RAFTCTL_SOURCE": run.source and parse(run.source).host,
         "RAFTCTL_DISCARD": "1" if run.may_discard else "",
         "RAFTCTL_PLANNED": "1" if run.is_planned else "",
+        "RAFTCTL_PROTOCOL": PROTOCOL,
+        "RAFTCTL_REPLICAS": " ".join(run.replicas),
+        "RAFTCTL_KEPT": "1" if run.is_kept else "",
     }
     arguments = [run.verb.value, parse(run.source).host] if run.verb is Verb.FOLLOW else [run.verb.value]
     command = builtin.command(agent) if builtin.is_builtin(node, agent) else agent.argv
@@ -89,7 +98,8 @@ class DatabaseDriver(Driver):
         self._post = post
         self._file = file
         self._refresh_mode = refresh_mode
-        self.scheduler = VerbScheduler()
+        replication = context.config.replication
+        self.scheduler = VerbScheduler(replication.sync_limit if replication else 0)
         self._exits = make_exit_watch(context.loop, lambda: self._apply(self.scheduler.on_exit))
         self._runner = HookRunner(context, DATABASE, self._verb_ended)
         self._poll: HookProcess | None = None
@@ -228,8 +238,22 @@ class DatabaseDriver(Driver):
         if run.verb not in (Verb.SAVE, Verb.FOLLOW) and builtin.is_builtin(config, agent):
             number = next(self._numbers)
             site = builtin.describe_site(config)
-            call = AgentCall(number, run.verb.value, run.promotion, run.is_planned, self.scheduler.poll, site)
-            make = functools.partial(ResidentCall, lambda: self._find_agent(agent), call, self._answered)
+            call = AgentCall(
+                number,
+                run.verb.value,
+                run.promotion,
+                run.is_planned,
+                self.scheduler.poll,
+                site,
+                True,
+                run.replicas,
+            )
+            make = functools.partial(
+                ResidentCall,
+                lambda: self._find_agent(agent),
+                call,
+                self._answered if run.verb is not Verb.SYNC else lambda answer: None,
+            )
             script = Script(agent.argv, _TIMEOUTS_NS.get(run.verb, agent.timeout_ns))
             environment: dict[str, str] = {}
             document: HookInput | str = ""
@@ -259,6 +283,7 @@ class DatabaseDriver(Driver):
         replaces = ", whose data replaces it" if run.may_discard else ""
         why = {
             Verb.SAVE: "the primary may lack its writes",
+            Verb.SYNC: f"commits are to wait for {len(run.replicas)} of the replicas",
             Verb.FOLLOW: f"the primary is {run.source}{replaces}",
             Verb.DEMOTE: "it is a primary without the lease"
             if self.scheduler.mode is AgentMode.STANDBY
@@ -307,12 +332,16 @@ class DatabaseDriver(Driver):
             if process.output:
                 process.output.close()
             if process is self._poll:
-                self._poll_ended(outcome)
+                self._poll_ended(outcome._replace(line=last[0]) if outcome.succeeded else outcome)
 
+        def printed(line: str) -> None:
+            last[0] = line.strip() or last[0]
+
+        last = [""]  # `Outcome.line` is cut short for display
         timed_out = Outcome(False, f"timed out after {render_duration(script.timeout_ns)}")
         self._poll_timer = self._loop.after(script.timeout_ns, lambda: self._poll_ended(timed_out))
         if len(self._processes) < _STUCK_LIMIT:
-            process = self._poll = make(self._loop, lambda line: None, ended)
+            process = self._poll = make(self._loop, printed, ended)
             self._processes.append(process)
             process.start(script.argv, environment, document, None, spawned)
 

@@ -1,7 +1,7 @@
-"""The long-lived process of a built-in agent, which answers `position`, `promote` and `demote`.
+"""The long-lived process of a built-in agent, which answers all verbs but `save` and `follow`.
 
-Each call behaves like a run of a script. Interrupting `promote` or `demote` kills the process, so that
-neither goes on unseen, and the next call starts another. It exits by itself if the supervisor dies.
+Each call behaves like a run of a script. Interrupting any but a poll kills the process, so that
+none goes on unseen, and the next call starts another. It exits by itself if the supervisor dies.
 """
 
 from __future__ import annotations
@@ -172,8 +172,8 @@ class ResidentCall(HookProcess):
 
     def end(self, outcome: Outcome, answer: AgentAnswer | None = None) -> None:
         self._mark_finished()
-        if outcome.line:
-            self._add_line(outcome.line)
+        if line := answer.line if answer else outcome.line:
+            self._add_line(line)
         if answer:
             self._on_answer(answer)
         why = f", {self._why}" if self._why else ""
