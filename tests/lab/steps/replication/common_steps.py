@@ -5,6 +5,7 @@ A step gets a settled site of two servers and a witness, and leaves one, unless 
 
 import concurrent.futures
 import contextlib
+import functools
 import math
 
 from harness import power_switch
@@ -57,6 +58,25 @@ def recover(site, **allowances):
         site.boot(*off)
     site.settle()
     return site.verify(**allowances)
+
+
+def asynchronously(function):
+    """Run a step with "synchronous": 0, because it is about writes that a failover loses."""
+
+    def apply(site, value):
+        site.configure(replication=value)
+        site.on(HOSTS, "raftctl apply")
+        recover(site)
+
+    @functools.wraps(function)
+    def run(site):
+        if not site.is_synchronous:
+            return function(site)
+        apply(site, {"run": site.database.agent, "synchronous": 0})
+        function(site)
+        return apply(site, site.database.agent)
+
+    return run
 
 
 # --- switchovers
@@ -138,6 +158,7 @@ def stop_with_lag(site):
 
 
 @step
+@asynchronously
 def power_loss(site):
     """A replica within maxLag takes over, and the former primary saves the difference."""
     primary, replica = roles(site)
@@ -186,6 +207,7 @@ def operator(site):
 
 
 @step
+@asynchronously
 def partition(site):
     """A primary that only its clients can reach is demoted, and saves what it took meanwhile."""
     primary, replica = roles(site)
@@ -245,6 +267,7 @@ def lost_files(site):
 
 
 @step
+@asynchronously
 def no_room(site):
     """A former primary without room for a copy keeps its data, and follows once it has room."""
     primary, replica = roles(site)

@@ -2,7 +2,18 @@
 
 import struct
 
-from steps.replication.postgres_steps import AS_POSTGRES, BIN, CONF, DATA, SETUP, STEPS, VERSION, sql
+from steps.replication import synchronous_steps
+from steps.replication.postgres_steps import (
+    AS_POSTGRES,
+    BIN,
+    CONF,
+    DATA,
+    NO_LEFTOVERS,
+    SETUP,
+    STEPS,
+    VERSION,
+    sql,
+)
 from steps.replication.site import PASSWORD, Database
 
 _CREATE = "create table if not exists writes (value bigint)"
@@ -25,6 +36,7 @@ class Postgres(Database):
     port = 5432
     copies = "/var/lib/postgresql/*/main.saved-*"
     cascades = True
+    can_wait = True
 
     start = _START + " && " + sql(f"alter role postgres password '{PASSWORD}'")
     seed = sql(_CREATE, "insert into writes values (0)")
@@ -34,9 +46,9 @@ class Postgres(Database):
     erase = f"""cd / && rm -r {DATA}/* &&
         {AS_POSTGRES} sh -c "echo {PASSWORD} | {BIN}/initdb --locale C.UTF-8 --pwfile /dev/stdin {DATA}" """
     deny_room = "fallocate -l $(($(df -B1 --output=avail /var | sed 1d) - 110000000)) /var/filler"
-    restore_room = f"! ls -d {DATA}.* && rm /var/filler"
+    restore_room = f"{NO_LEFTOVERS} && rm /var/filler"
     log = "grep -avE 'waiting for WAL|read-only trans|STATEMENT' /var/log/postgresql/*main.log | tail -n 30"
-    steps = STEPS
+    steps = (*synchronous_steps.STEPS, *STEPS)
 
     def add(self, value):
         return sql(_CREATE, f"insert into writes values ({value})")

@@ -5,7 +5,6 @@ import shlex
 import time
 
 from harness.hosts import HOSTS, expect
-from support.man_pages import display
 
 from steps.replication.common_steps import OBSERVE_S, no_interruption, recover, roles
 from steps.replication.site import PASSWORD, VIP, holders, installs, session
@@ -16,9 +15,13 @@ VERSION = "$(ls /usr/lib/postgresql)"
 BIN = f"/usr/lib/postgresql/{VERSION}/bin"
 CONF = f"/etc/postgresql/{VERSION}/main"
 DATA = f"/var/lib/postgresql/{VERSION}/main"
+# An earlier failover may have left a copy of unconfirmed commits, which is meant to stay.
+NO_LEFTOVERS = f"! ls -d {DATA}.* | grep -v '[.]unconfirmed$'"
 SETUP = "/root/postgres-replica/setup"
 POSTMASTER = "cat /run/postgresql/*.pid"
 PASSWORD_FILE = "/etc/raftctl/postgres.password"
+# From the manual of 2.0.0.
+OWN_NAMES = "synchronous_standby_names = 'ANY 1 (raftctl)'"
 
 
 def sql(*statements):
@@ -139,9 +142,9 @@ def wal_gone(site):
         expect(identify_data(site, replica) != before, "the primary still had the WAL")
         site.run(replica, f"systemctl stop {site.database.unit} && rm -r {DATA}/*")
         site.write_for(5)
-        site.run(replica, f"! ls -d {DATA}.* && systemctl start {site.database.unit}")
+        site.run(replica, f"{NO_LEFTOVERS} && systemctl start {site.database.unit}")
         recover(site)
-    site.run(replica, f"! ls -d {DATA}.*")
+    site.run(replica, NO_LEFTOVERS)
 
 
 def unlogged(site):
@@ -189,27 +192,36 @@ def rewound(site):
     site.on(site.servers, sql(*sizes, "select pg_reload_conf()"))
     site.run(H1, f"{site.database.fill(300)} && {sql('checkpoint')}")
     site.follow_recipe()
-    site.start()
+    site.start(replication={"run": site.database.agent, "synchronous": 0})
     recover(site)
     primary, replica = roles(site)
     site.isolate(primary)
     site.served_by(replica)
     expect(recover(site, may_lose=True), "the isolated primary took no writes")
     site.run(primary, "journalctl -u raftctl -o cat | grep 'pg_rewind: Done'")
-    site.run(primary, f"! ls -d {DATA}.*")
+    site.run(primary, NO_LEFTOVERS)
 
 
-def _make_synchronous(site):
-    setting = shlex.quote(display("raftctl-postgresql.7", "synchronous_standby_names"))
-    site.on(site.servers, f"echo {setting} >> {CONF}/postgresql.conf && sync -f /etc")
+def set_own_names(site):
+    site.on(site.servers, f"echo {shlex.quote(OWN_NAMES)} >> {CONF}/postgresql.conf && sync -f /etc")
     site.on(site.servers, "systemctl reload postgresql")
 
 
+def expect_own_names(site):
+    """Expect that commits wait for any replica, by the site's setting."""
+    states = sql("select distinct sync_state from pg_stat_replication where state = 'streaming'")
+    site.wait("the site's setting is in effect", lambda: site.ask(site.primary, states) == "quorum")
+    site.write()
+
+
 @installs
-def synchronous(site):
-    """With the manual's setting, no failover loses a write. Three servers keep serving without one."""
+def own_names(site):
+    """A site keeps its own synchronous_standby_names, and loses no write. Of three servers, two suffice."""
     site.install(HOSTS)
-    _make_synchronous(site)
+    set_own_names(site)
+    expect_own_names(site)
+    site.wait("status names the mode", lambda: site.status().get("replication", {}).get("mode") == "own")
+    recover(site)
     for fail in site.power_off, site.isolate, lambda host: site.signal_database(host, "KILL"):
         primary, (behind, current) = site.primary, site.replicas
         site.block(behind)
@@ -219,7 +231,8 @@ def synchronous(site):
         site.served_by(behind, current)
         recover(site, may_copy=True)
     site.install()
-    _make_synchronous(site)
+    set_own_names(site)
+    expect_own_names(site)
     site.run(WITNESS, f"raftctl transfer {H2}")
     recover(site)
     site.block(H1)
@@ -301,7 +314,8 @@ def added_and_removed(site):
 def new_major_version(site):
     """The manual's steps keep the data and the site's synchronous replication. The version stays the same."""
     site.install()
-    _make_synchronous(site)
+    set_own_names(site)
+    expect_own_names(site)
     primary, replica = roles(site)
     site.configure(replication=None)
     for host in replica, primary, WITNESS:
@@ -314,9 +328,7 @@ def new_major_version(site):
     site.run(primary, f"cd / && pg_upgradecluster -v {VERSION} --rename new {VERSION} main && {drop}")
     site.run(replica, f"cp {CONF}/pg_hba.conf /root && {drop} && pg_createcluster --port 5432 {VERSION} new")
     site.run(replica, f"cat /root/pg_hba.conf > {conf}/pg_hba.conf")
-    settings = shlex.quote(
-        f"wal_keep_size = 64MB\n{display('raftctl-postgresql.7', 'synchronous_standby_names')}"
-    )
+    settings = shlex.quote(f"wal_keep_size = 64MB\n{OWN_NAMES}")
     site.run(replica, f"echo {settings} >> {conf}/postgresql.conf && pg_ctlcluster {VERSION} new start")
     site.configure(replication=site.database.agent)
     for host in replica, primary, WITNESS:
@@ -324,8 +336,7 @@ def new_major_version(site):
     site.run(replica, "raftctl undrain")
     site.start()
     recover(site)
-    states = site.run(primary, sql("select sync_state from pg_stat_replication where state = 'streaming'"))
-    expect(states == "quorum", f"replication is not synchronous again: {states}")
+    expect_own_names(site)
 
 
 @installs
@@ -413,7 +424,7 @@ STEPS = (
     differences,
     new_password,
     rewound,
-    synchronous,
+    own_names,
     verbs,
     added_and_removed,
     new_major_version,

@@ -11,6 +11,7 @@ import functools
 import glob
 import itertools
 import json
+import math
 import os
 import re
 import shlex
@@ -68,6 +69,7 @@ class Database:
     copies = ""  # a glob pattern for the paths that `save` prints
     unsynced_s = 0.0  # a crash may take this much of the latest writes from the primary's own disk
     cascades = False  # a replica can catch up with a former primary that has restarted read-only
+    can_wait = False  # commits wait for replicas, unless "synchronous" is 0
 
     start = ""  # starts the database as the package's installation does
     seed = ""  # before the recipe, on a host that is to hold data: creates the set, with the value 0
@@ -170,6 +172,22 @@ class Clients:
         for thread in self._threads:
             thread.start()
 
+    def add_beside(self, host):
+        """Add a client that stays on the side of `host` in any partition, and waits long for each reply."""
+        self._threads.append(threading.Thread(target=self._write_beside, args=(host,), daemon=True))
+        self._threads[-1].start()
+
+    def _write_beside(self, host):
+        while not self._is_over.wait(0.2):
+            with contextlib.suppress(OSError), session(self._site.database, _lab.ipv4(host), 20, 1) as client:
+                while not self._is_over.wait(0.1) and not client.is_primary():
+                    pass
+                while not self._is_over.wait(0.04):
+                    if self.is_writing:
+                        value, sent = next(self._numbers), time.monotonic()
+                        client.add(value)
+                        self.acknowledged[value] = sent, time.monotonic()
+
     def stop(self):
         self._is_over.set()
         for thread in self._threads:
@@ -219,6 +237,7 @@ class Site:
         self.clients = None
         self.saved = set()  # the values in the copies that `settle` has found since the last `verify`
         self.copies = []  # their hosts
+        self.cleared = set()  # the codes of the past failures that `settle` has cleared
         has_packages = self.run(HOSTS[0], f"command -v {database.program}", None)
         self._archive = (
             None if has_packages else repository.download(lab, HOSTS[0], database.packages, release)
@@ -378,6 +397,16 @@ class Site:
         found = self.status(host).get("problems", ())
         return [each for each in found if each["code"] not in _HISTORY]
 
+    @property
+    def is_synchronous(self):
+        """Whether the configuration makes commits wait for replicas."""
+        value = self.config.get("replication")
+        return self.database.can_wait and not (isinstance(value, dict) and value.get("synchronous") == 0)
+
+    def synchronous_replicas(self, host=None):
+        rows = self.status(host).get("members", ())
+        return {row["name"] for row in rows if (row.get("database") or {}).get("synchronous")}
+
     def is_primary(self, host):
         with contextlib.suppress(OSError), session(self.database, _lab.ipv4(host), 1.0) as client:
             return client.is_primary()
@@ -446,6 +475,11 @@ class Site:
             reply = self.status()
             codes = {each["code"] for each in reply.get("problems", ())} - _HISTORY - set(allowed)
             state = f"problems: {codes}"
+            if not codes and (reply.get("replication") or {}).get("mode") == "synchronous":
+                state = "a replica is not synchronous"
+                if self.synchronous_replicas() != set(self.servers) - set(found):
+                    return False
+            self.cleared |= codes & {"resource_failed", "start_failed"}
             if "resource_failed" in codes:
                 self.on(self.servers, "systemctl reload raftctl", None)
             if "start_failed" in codes:
@@ -471,7 +505,10 @@ class Site:
         """Check the writes since the last call, after `settle`. Return how many the primary lacks.
 
         `has_crashed` says that a primary was killed or lost its power, and with that its unsynced writes.
+        With synchronous replication, `may_lose` counts only for a loss without a bound, which an operator has
+        accepted.
         """
+        may_lose = may_lose and (bound_s == math.inf or not self.is_synchronous)
         acknowledged = self.clients.acknowledged.copy()
         present = self.wait("the primary's data", lambda: self.values(self.primary))
         expect(not self.clients.overlaps, f"two primaries had the VIP: {self.clients.overlaps[:1]}")
