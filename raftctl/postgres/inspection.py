@@ -63,8 +63,8 @@ _LISTEN = """select current_setting('listen_addresses') union select * from (sel
     from pg_file_settings where lower(name) = 'listen_addresses' order by seqno desc limit 1) last"""
 
 # With one of these, a reload changes nothing, and so cannot release the commits that wait for a lost replica.
-_CONF_ERRORS = """select 'line ' || sourceline || ' of ' || sourcefile from pg_file_settings
-    where error <> 'setting could not be applied' and sourcefile is not null"""
+_CONF_ERRORS = """select coalesce('line ' || sourceline || ' of ' || sourcefile,
+    current_setting('config_file')) from pg_file_settings where error !~ 'be applied|without restarting'"""
 
 
 def find_unheard(listen: str, vips: tuple[str, ...]) -> list[str]:

@@ -33,7 +33,7 @@ _FILES = """select lower(name), setting, sourcefile from pg_file_settings
     where sourcefile like '%/raftctl.conf'
     or lower(name) in ('synchronous_standby_names', 'synchronous_commit', 'fsync') order by seqno"""
 _IS_WAITING = "select from pg_stat_get_activity(null) where wait_event = 'SyncRep'"
-_STILL_WAITS = f"{_IS_WAITING} and current_setting('synchronous_standby_names') = ''"
+_BUSY = "PostgreSQL's checkpointer is busy, and has not reloaded its settings"
 # Only a commit that has written WAL waits.
 _PROBE = "comment on role raftctl is 'replication, managed by raftctl'"
 _CANCELED = "canceling wait for synchronous replication"
@@ -68,7 +68,10 @@ class PgWaits:
             for _, _, name, flushed, replayed in rows
             if name
         )
-        return SyncState(mode, tuple(re.findall(f'"({_NAME})"', setting)), tuple(sorted(acked)))
+        waits = tuple(re.findall(f'"({_NAME})"', setting))
+        # A syntax error hides the rest of its file, but leaves the setting in effect.
+        mode = SyncMode.SYNCHRONOUS if waits and mode is SyncMode.OVERRIDDEN else mode
+        return SyncState(mode, waits, tuple(sorted(acked)))
 
     def clear(self) -> None:
         """Wait for nobody after the next reload."""
@@ -94,25 +97,28 @@ class PgWaits:
         end_s = time.monotonic() + _EFFECT_S
         while set(self.read().waits) != set(names):
             _nap(end_s, "PostgreSQL has not reloaded its settings; see its log in /var/log/postgresql")
-        if names:
+        if names or self._server.query("show synchronous_standby_names") == [[""]]:  # or it is the site's own
             self._prove(names, end_s)
-        while not names and self._server.query(_STILL_WAITS):
-            _nap(end_s, "commits still wait, because PostgreSQL's checkpointer is busy")
 
     def _prove(self, names: Sequence[str], end_s: float) -> None:
-        """Commits wait only once the senders and the checkpointer have reloaded, so watch one wait."""
+        """A change takes effect only once the senders and the checkpointer have reloaded, so try a commit."""
         server = self._server
         priorities = {name: str(number) for number, name in enumerate(names, 1)}
         sql = f"select application_name, sync_priority from {_SENDERS}"
         while any(priorities.get(name, "0") != priority for name, priority in server.query(sql)):
             _nap(end_s, "a WAL sender has not reloaded its settings")
+        while not names and server.query(_IS_WAITING):  # each further probe would hold a connection
+            _nap(end_s, _BUSY)
         # Commits that are waiting notice a shorter list only at a replica's next reply.
         server.query("select txid_current()")
         is_over = threading.Event()
-        threading.Thread(target=_probe, args=(server.connect("postgres"), is_over), daemon=True).start()
+        probe = threading.Thread(
+            target=_probe, args=(server.connect("postgres"), is_over, names), daemon=True
+        )
+        probe.start()
         try:
-            while not server.query(_IS_WAITING):
-                _nap(end_s, "commits do not wait yet, because PostgreSQL's checkpointer is busy", 0.0002)
+            while not server.query(_IS_WAITING) if names else probe.is_alive():
+                _nap(end_s, _BUSY, 0.0002)
         finally:
             is_over.set()
 
@@ -135,9 +141,10 @@ def _nap(end_s: float, failure: str, span_s: float = 0.002) -> None:
     time.sleep(span_s)
 
 
-def _probe(connection: PgConnection, is_over: threading.Event) -> None:
+def _probe(connection: PgConnection, is_over: threading.Event, names: Sequence[str]) -> None:
     # The caller sees whether a commit waits. One that waits for a lost replica runs into the timeout.
     with contextlib.closing(connection), contextlib.suppress(QueryError):
         connection.query("set synchronous_commit = on; set log_statement = none")
-        while not is_over.is_set():
+        connection.query(_PROBE)
+        while names and not is_over.is_set():
             connection.query(_PROBE)

@@ -43,7 +43,8 @@ port = {port}
 unix_socket_directories = '{root}'
 hba_file = '{conf}/pg_hba.conf'
 ident_file = '/dev/null'
-fsync = off
+fsync = on
+lc_messages = C
 shared_buffers = 1MB
 dynamic_shared_memory_type = mmap
 max_connections = 12
@@ -58,6 +59,7 @@ wal_recycle = off
 wal_retrieve_retry_interval = 100ms
 wal_sender_timeout = 0
 wal_receiver_timeout = 0
+include_dir = 'conf.d'
 """
 _RULES = "local all all trust\nlocal replication all trust\n"
 _RULES += "host replication,postgres raftctl 127.0.0.0/8 scram-sha-256\n"
@@ -193,7 +195,7 @@ class Unit:
     def _start(self):
         """Return the jobs that this start has done."""
         host = self._host
-        script = host.site.root / "start.sh"
+        script = host.root / "start.sh"
         self._enter("condition")
         with open(self.lock, "w") as lock, open(host.log, "a") as log:
             fcntl.flock(lock, fcntl.LOCK_EX)
@@ -247,10 +249,10 @@ class PgHost:
         self.address = address
         self.root = site.root / name
         self.data = self.root / "lib" / "main"
-        self.log = self.root / "log"
-        roots = str(self.root / "etc"), str(site.root / "programs")
+        roots = map(str, (self.root / "etc", site.root / "programs", self.root, self.root))
         self.cluster = PgCluster(site.version, "main", site.port, str(self.data), *roots)
         self.conf = pathlib.Path(self.cluster.conf)
+        self.log = pathlib.Path(self.cluster.log_file)
         self.arguments = "-D", self.data, "-c", f"config_file={self.conf}/postgresql.conf"
         self._cleanup = contextlib.ExitStack()
 
@@ -259,11 +261,16 @@ class PgHost:
 
         `keeps_role` skips start.sh, which makes every server a standby and takes most of a start's time.
         """
-        self.conf.mkdir(parents=True)
+        (self.conf / "conf.d").mkdir(parents=True)
         self.data.parent.mkdir()
         names = {"address": self.address, "port": self.site.port, "root": self.root, "conf": self.conf}
         (self.conf / "postgresql.conf").write_text(_SETTINGS.format(**names))
         (self.conf / "pg_hba.conf").write_text(_RULES)
+        self.write(self.cluster.own_conf, "hot_standby = on\n")
+        script = read_resource("postgres/start.sh").decode().replace("/run/postgresql", self.cluster.run_root)
+        self.write(self.root / "start.sh", script.replace("/usr/lib/postgresql", self.cluster.bin_root))
+        (self.root / "start.sh").chmod(0o700)
+        self.log.touch()
         self.write(self.cluster.passfile, primary.render_passfile("a pass:word\\ of the site"))
         self.site.give(self.root, *self.root.rglob("*"))
         if image:
@@ -362,7 +369,7 @@ class PgHost:
 
     # --- the agent
 
-    def request(self, *arguments, kill_at=0, stream_s=NEVER_S, **variables):
+    def request(self, *arguments, kill_at=0, stream_s=NEVER_S, effect_s=NEVER_S, free_bytes=0, **variables):
         environment = {f"RAFTCTL_{name.upper()}": str(value) for name, value in variables.items()}
         return {
             "cluster": self.cluster,
@@ -372,6 +379,8 @@ class PgHost:
             "output": str(self.root / "output"),
             "kill_at": kill_at,
             "stream_s": stream_s,
+            "effect_s": effect_s,
+            "free_bytes": free_bytes,
         }
 
     def attempt(self, *arguments, **options):
@@ -445,12 +454,7 @@ class PgSite:
         self.version = self.run(f"{prefix}/bin/pg_ctl", "-V").split()[2].partition(".")[0]
         (root / "programs").mkdir()
         (root / "programs" / self.version).symlink_to(prefix)
-        script = root / "start.sh"
-        script.write_text(
-            read_resource("postgres/start.sh").decode().replace("/usr/lib/postgresql", f"{root}/programs")
-        )
-        script.chmod(0o700)
-        self.give(root / "programs", script)
+        self.give(root / "programs")
         self.hosts = PgHost(self, "a", "127.0.0.2"), PgHost(self, "b", "127.0.0.3")
         self.launcher = _launch()
 

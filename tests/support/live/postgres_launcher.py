@@ -6,12 +6,13 @@ which saves the imports, and the answer is its exit status.
 
 import json
 import os
+import shutil
 import signal
 import sys
 import traceback
 
 from raftctl.agent import programs, verbs
-from raftctl.postgres import inspection, libpq, main, server, standby
+from raftctl.postgres import data_directory, inspection, libpq, main, server, standby, waiting
 from raftctl.postgres.layout import PgCluster
 from raftctl.postgres.server import PgServer
 from raftctl.postgres.unit import UnitControl
@@ -59,7 +60,15 @@ def extend_timeouts():
     server.PLANNED_MS = "600000", "600000"
 
 
+def limit_disk(directory, free_bytes):
+    """Pretend that the disk has `free_bytes`, and gains whatever is removed from `directory`."""
+    total = free_bytes + data_directory._measure(directory)
+    usage = shutil.disk_usage(directory)
+    shutil.disk_usage = lambda path: usage._replace(free=total - data_directory._measure(directory))
+
+
 def start_agent(request):
+    waiting._EFFECT_S = request["effect_s"]
     os.environ.update(request["environment"])
     cluster = PgCluster(*request["cluster"])
     agent = main.PostgresAgent(PgServer(cluster), UnitControl(cluster.unit, request["lock"]))
@@ -75,6 +84,8 @@ def run_verb(request):
         os.dup2(output, descriptor)
     standby._STREAM_S = request["stream_s"]
     agent = start_agent(request)
+    if request["free_bytes"]:
+        limit_disk(os.path.dirname(agent._server.data), request["free_bytes"])
     if request["kill_at"]:
         kill_at(request["kill_at"])
     try:

@@ -1,0 +1,336 @@
+"""Commits that wait for replicas: the verb `sync`, what `position` says, and unconfirmed commits (P10)."""
+
+import contextlib
+import os
+import signal
+import subprocess
+
+import pytest
+from support.live.cluster import WAIT_TIMEOUT_S, wait_for
+from support.live.postgres import diverge
+
+from raftctl.failover.database.following import NOTHING_SAVED
+from raftctl.failover.database.sync_state import SyncMode, parse_sync
+from raftctl.postgres.libpq import QueryError
+
+NAME = "b" * 16
+ABSENT = "c" * 16
+LOST = "insert into rows values ('lost')"
+UNCONFIRMED = "main.unconfirmed"
+# Only for a `sync` that cannot succeed.
+GIVE_UP_S = 0.5
+
+
+@pytest.fixture
+def named(a, b):
+    """The replica `b`, which acknowledges as `NAME`."""
+    b.follow(a, replicas=NAME)
+    wait_for(lambda: NAME in dict(read(a).acked), a.read_log)
+    return b
+
+
+def read(host):
+    return parse_sync(host.run("position", protocol=2).line, 2)
+
+
+def sync(host, *names):
+    host.run("sync", replicas=" ".join(names))
+    assert sorted(read(host).waits) == sorted(names)
+
+
+def commit(host, row):
+    """Return a client that is inserting `row`."""
+    sql = f"insert into rows values ('{row}')"
+    return host.spawn("psql", "-Xq", "-c", sql, stderr=subprocess.PIPE, text=True)
+
+
+def stall(host, row):
+    """Return a client whose commit is waiting."""
+    client = commit(host, row)
+    host.await_sql(f"select wait_event from pg_stat_activity where query ~ '^insert.*{row}'", "SyncRep")
+    return client
+
+
+def is_confirmed(client):
+    _, warnings = client.communicate(timeout=WAIT_TIMEOUT_S)
+    return client.returncode == 0 and not warnings
+
+
+@contextlib.contextmanager
+def frozen(host, kind):
+    (pid,) = map(int, host.sql(f"select pid from pg_stat_activity where backend_type = '{kind}'"))
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def receive_wal(host, name, *options):
+    directory = host.root / "wal"
+    directory.mkdir()
+    host.site.give(directory)
+    return host.spawn("pg_receivewal", "-D", directory, "-d", f"application_name={name}", *options)
+
+
+# --- sync
+
+
+@pytest.mark.smoke
+def test_p10_commits_wait_for_every_listed_replica_until_they_are_released(a, named):
+    sync(a, NAME)
+    assert is_confirmed(commit(a, "both"))
+    sync(a, NAME, ABSENT)
+    client = stall(a, "shrunk")
+    sync(a, NAME)
+    assert is_confirmed(client)
+
+    named.crash()
+    client = stall(a, "released")
+    sync(a, NAME)  # the leader may not know yet that it has died
+    assert client.poll() is None
+    sync(a)
+    assert is_confirmed(client) and is_confirmed(commit(a, "alone"))
+
+
+def test_p10_sync_needs_no_free_connection(a, named):
+    sync(a, NAME, ABSENT)
+    client = stall(a, "waiting")
+    with pytest.raises(QueryError, match="too many clients"):
+        while True:
+            a.connect()
+    sync(a, NAME)
+    assert is_confirmed(client)
+    with pytest.raises(QueryError, match="too many clients"):
+        while True:
+            a.connect()
+    sync(a)
+    sync(a, NAME)
+
+
+def test_p10_sync_fails_until_the_checkpointer_has_reloaded(a, named):
+    with frozen(a, "checkpointer"):
+        assert a.attempt("sync", replicas=NAME, effect_s=GIVE_UP_S).status == 1
+        a.await_sql("select sync_state from pg_stat_replication", "sync")  # which proves nothing
+    sync(a, NAME)
+    with frozen(a, "checkpointer"):
+        for _ in range(2):  # at first no commit is waiting
+            assert a.attempt("sync", effect_s=GIVE_UP_S).status == 1
+        client = stall(a, "late")
+        assert a.sql("select count(*) from pg_stat_activity where query ~ '^comment'") == ["1"]
+    sync(a)
+    assert is_confirmed(client)
+
+
+def test_p10_sync_fails_until_each_wal_sender_has_reloaded(a, named):
+    sync(a, NAME)
+    with frozen(a, "walsender"):
+        assert a.attempt("sync", replicas=f"{NAME} {ABSENT}", effect_s=GIVE_UP_S).status == 1
+
+
+def test_sync_takes_only_the_names_of_replicas(a):
+    assert a.attempt("sync", replicas="*", effect_s=GIVE_UP_S).status == 1
+    assert not os.path.exists(a.cluster.waits_file)
+
+
+def test_p10_a_demotion_confirms_no_waiting_commit_and_a_promotion_waits_for_nobody(a):
+    sync(a, ABSENT)
+    client = stall(a, "waiting")
+    a.demote()
+    client.communicate(timeout=WAIT_TIMEOUT_S)
+    assert client.returncode != 0
+    assert a.sql("show synchronous_standby_names") == [""]
+
+    a.promote()
+    sync(a, ABSENT)
+    client = stall(a, "resumed")
+    a.promote()  # as after a pause
+    assert is_confirmed(client) and read(a).waits == ()
+
+
+# --- position
+
+
+def test_without_the_protocol_a_position_is_as_older_releases_expect(site, a):
+    sync(a, ABSENT)
+    assert a.run("position").line.split()[-1].startswith("pid=")
+    empty = site.hosts[1]
+    empty.create(None)
+    assert empty.await_position() == "replica empty"
+    assert read(empty).mode is SyncMode.SYNCHRONOUS
+
+
+def test_p10_only_what_a_named_replica_has_flushed_is_acknowledged(a, b):
+    a.await_sql("select state from pg_stat_replication where flush_lsn is not null", "streaming")
+    assert read(a).acked == ()
+    b.follow(a, replicas=NAME)
+    a.insert("flushed")
+    offset = a.await_position().offset
+    wait_for(lambda: dict(read(a).acked).get(NAME, 0) >= offset, a.read_log)
+
+    receive_wal(a, ABSENT)  # which reports what it has written, but has flushed nothing
+    a.await_sql("select count(write_lsn) from pg_stat_replication", "2")
+    assert list(dict(read(a).acked)) == [NAME]
+
+
+def test_p10_a_replica_with_a_clone_acknowledges_nothing(a, named):
+    clone = receive_wal(a, NAME, "--synchronous")
+    a.await_sql("select count(flush_lsn) from pg_stat_replication where state = 'streaming'", "2")
+    assert read(a).acked == ()
+    clone.kill()
+    wait_for(lambda: read(a).acked, a.read_log)
+
+
+def test_p10_with_remote_apply_only_what_is_replayed_is_acknowledged(a, named):
+    named.sql("select pg_wal_replay_pause()")
+    named.await_sql("select pg_get_wal_replay_pause_state()", "paused")
+    a.insert("unapplied")
+    offset = a.await_position().offset
+    wait_for(lambda: dict(read(a).acked)[NAME] >= offset, a.read_log)
+    a.alter(synchronous_commit="remote_apply")
+    assert read(a).mode is SyncMode.SYNCHRONOUS and dict(read(a).acked)[NAME] < offset
+
+
+def test_p10_a_setting_that_ends_the_waiting_is_noticed(a):
+    agent = a.serve()
+
+    def expect(mode):
+        a.alter()
+        wait_for(lambda: parse_sync(agent.call(is_extended=True).line, 2).mode is mode, a.read_log)
+
+    main = a.conf / "postgresql.conf"
+    a.write(main, f"synchronous_standby_names = ''\n{main.read_text()}")
+    sync(a, ABSENT)
+    expect(SyncMode.SYNCHRONOUS)
+    for name, value, mode in (
+        ("synchronous_standby_names", "", SyncMode.OVERRIDDEN),
+        ("synchronous_standby_names", "backup", SyncMode.OWN),
+        ("synchronous_commit", "remote_write", SyncMode.LOWERED),
+        ("fsync", "off", SyncMode.LOWERED),
+    ):
+        a.sql(f"alter system set {name} = '{value}'")
+        expect(mode)
+        a.sql(f"alter system reset {name}")
+        expect(SyncMode.SYNCHRONOUS)
+    a.write(a.conf / "conf.d/site.conf", "Synchronous_Standby_Names = ''\n")
+    expect(SyncMode.OVERRIDDEN)
+    assert a.attempt("sync", replicas=ABSENT, effect_s=GIVE_UP_S).status == 1
+
+
+def test_p10_a_site_keeps_its_own_synchronous_replication(a, named):
+    sync(a, NAME)
+    main = a.conf / "postgresql.conf"
+    a.write(main, f"synchronous_standby_names = 'ANY 1 (raftctl)'\n{main.read_text()}")
+    a.alter()
+    assert read(a).mode is SyncMode.OWN
+    sync(a)
+    client = stall(a, "unnamed")
+    sync(a)
+    named.follow(a)
+    assert is_confirmed(client)
+    assert a.sql("select sync_state from pg_stat_replication") == ["quorum"]
+
+
+# --- findings
+
+
+def test_p10_an_error_that_prevents_a_reload_is_reported_and_ends_no_waiting(a):
+    agent = a.serve()
+    sync(a, ABSENT)
+    main = a.conf / "postgresql.conf"
+    text = main.read_text()
+    for line in "no_such_setting = 1", "work_mem = = 1":
+        a.write(main, f"{line}\n{text}")
+        agent.await_finding("configuration_errors", f"line 1 of {main}")
+        assert read(a)[:2] == (SyncMode.SYNCHRONOUS, (ABSENT,))
+        # One setting has changed, and one is gone. Both await a restart.
+        a.write(main, text.replace("max_prepared_transactions = 2", "max_connections = 13"))
+        agent.await_finding("configuration_errors")
+    main.chmod(0)
+    agent.await_finding("configuration_errors", str(main))
+    assert a.attempt("sync", effect_s=GIVE_UP_S).status == 1
+    main.chmod(0o600)
+    sync(a)
+
+
+def test_whom_a_primary_waits_for_is_no_difference(a, named):
+    sync(a, NAME)
+    a.alter(default_statistics_target="7")
+    named.serve(hosts=(a.address, named.address)).await_finding("settings", "default_statistics_target")
+
+
+# --- former primaries
+
+
+@pytest.mark.parametrize("method", ["rewind", "copy"])
+def test_p10_a_server_gets_its_name_with_the_data_but_not_whom_to_wait_for(a, b, method):
+    diverge(a, b, LOST)
+    if method == "copy":
+        a.unit.stop()
+        subprocess.run(["rm", "-r", a.data], check=True)
+    sync(b, NAME)
+    client = stall(b, "copied")
+    assert a.follow(b, discard=1, replicas=NAME) == method
+    assert is_confirmed(client)
+    assert a.sql("show synchronous_standby_names") == [""]
+
+
+def test_p10_unconfirmed_commits_are_in_one_copy_that_raises_no_problem(a, b):
+    b.detach()
+    sync(a, ABSENT)
+    stall(a, "unconfirmed")
+    a.demote()  # which ends the wait, but tells the client of no success
+    b.promote()
+    (a.data.parent / UNCONFIRMED).mkdir()
+    a.site.give(a.data.parent / UNCONFIRMED)
+    a.write(f"../{UNCONFIRMED}/earlier", "")
+    assert a.run("save", source=b.address, kept=1).line == NOTHING_SAVED
+    assert a.list_beside_data() == [UNCONFIRMED]
+    assert not (a.data.parent / UNCONFIRMED / "earlier").exists()
+    assert a.read_copy(a.data.parent / UNCONFIRMED) == ["first", "unconfirmed"]
+
+
+def test_p10_a_copy_of_unconfirmed_commits_never_takes_room_that_is_needed(a, b):
+    diverge(a, b, LOST)
+    assert a.run("save", source=b.address, kept=1).line == NOTHING_SAVED
+    a.await_position()
+    size = sum(path.stat().st_size for path in (a.data.parent / UNCONFIRMED).rglob("*") if path.is_file())
+    reserve = 100_000_000
+    saved = a.run("save", source=b.address, free_bytes=reserve + size // 2).line
+    assert a.list_beside_data() == [os.path.basename(saved)]
+
+    a.await_position()
+    assert a.attempt("save", source=b.address, free_bytes=reserve).status == 1
+    assert a.run("save", source=b.address, kept=1, free_bytes=reserve + size * 3 // 2).line == NOTHING_SAVED
+    assert a.list_beside_data() == [os.path.basename(saved)]
+
+
+def test_p10_a_canceled_wait_makes_the_copy_a_saved_one(a, b):
+    b.detach()
+    sync(a, ABSENT)
+    client = stall(a, "canceled")
+    a.sql("select pg_cancel_backend(pid) from pg_stat_activity where query ~ '^insert'")
+    assert not is_confirmed(client) and client.returncode == 0
+    a.demote()
+    b.promote()
+    assert a.read_copy(a.run("save", source=b.address, kept=1).line) == ["canceled", "first"]
+
+    a.await_position()
+    a.write(f"{a.log}.1", a.log.read_text())  # as logrotate does
+    a.log.write_text("")
+    assert ".saved-" in a.run("save", source=b.address, kept=1).line
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "alter role raftctl set synchronous_commit = off",
+        "alter database template1 set synchronous_commit = local",
+        "alter system set synchronous_commit = local",
+        "alter system set log_min_messages = error",
+    ],
+    ids=["role", "database", "server", "log"],
+)
+def test_p10_a_setting_that_may_have_let_a_client_trust_a_commit_makes_the_copy_a_saved_one(a, b, statement):
+    diverge(a, b, statement, LOST)
+    assert ".saved-" in a.run("save", source=b.address, kept=1).line
