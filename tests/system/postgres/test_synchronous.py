@@ -1,22 +1,16 @@
-"""Commits that wait for replicas: the verb `sync`, what `position` says, and unconfirmed commits (P10)."""
+"""Commits that wait for replicas: the verb `sync`, and what `position` says of it (P10)."""
 
 import contextlib
 import os
 import signal
-import subprocess
 
 import pytest
 from support.live.cluster import WAIT_TIMEOUT_S, wait_for
-from support.live.postgres import diverge
+from support.live.postgres_commits import ABSENT, NAME, commit, is_confirmed, read_sync, stall, sync
 
-from raftctl.failover.database.following import NOTHING_SAVED
 from raftctl.failover.database.sync_state import SyncMode, parse_sync
 from raftctl.postgres.libpq import QueryError
 
-NAME = "b" * 16
-ABSENT = "c" * 16
-LOST = "insert into rows values ('lost')"
-UNCONFIRMED = "main.unconfirmed"
 # Only for a `sync` that cannot succeed.
 GIVE_UP_S = 0.5
 
@@ -25,35 +19,8 @@ GIVE_UP_S = 0.5
 def named(a, b):
     """The replica `b`, which acknowledges as `NAME`."""
     b.follow(a, replicas=NAME)
-    wait_for(lambda: NAME in dict(read(a).acked), a.read_log)
+    wait_for(lambda: NAME in dict(read_sync(a).acked), a.read_log)
     return b
-
-
-def read(host):
-    return parse_sync(host.run("position", protocol=2).line, 2)
-
-
-def sync(host, *names):
-    host.run("sync", replicas=" ".join(names))
-    assert sorted(read(host).waits) == sorted(names)
-
-
-def commit(host, row):
-    """Return a client that is inserting `row`."""
-    sql = f"insert into rows values ('{row}')"
-    return host.spawn("psql", "-Xq", "-c", sql, stderr=subprocess.PIPE, text=True)
-
-
-def stall(host, row):
-    """Return a client whose commit is waiting."""
-    client = commit(host, row)
-    host.await_sql(f"select wait_event from pg_stat_activity where query ~ '^insert.*{row}'", "SyncRep")
-    return client
-
-
-def is_confirmed(client):
-    _, warnings = client.communicate(timeout=WAIT_TIMEOUT_S)
-    return client.returncode == 0 and not warnings
 
 
 @contextlib.contextmanager
@@ -145,7 +112,7 @@ def test_p10_a_demotion_confirms_no_waiting_commit_and_a_promotion_waits_for_nob
     sync(a, ABSENT)
     client = stall(a, "resumed")
     a.promote()  # as after a pause
-    assert is_confirmed(client) and read(a).waits == ()
+    assert is_confirmed(client) and read_sync(a).waits == ()
 
 
 # --- position
@@ -157,28 +124,28 @@ def test_without_the_protocol_a_position_is_as_older_releases_expect(site, a):
     empty = site.hosts[1]
     empty.create(None)
     assert empty.await_position() == "replica empty"
-    assert read(empty).mode is SyncMode.SYNCHRONOUS
+    assert read_sync(empty).mode is SyncMode.SYNCHRONOUS
 
 
 def test_p10_only_what_a_named_replica_has_flushed_is_acknowledged(a, b):
     a.await_sql("select state from pg_stat_replication where flush_lsn is not null", "streaming")
-    assert read(a).acked == ()
+    assert read_sync(a).acked == ()
     b.follow(a, replicas=NAME)
     a.insert("flushed")
     offset = a.await_position().offset
-    wait_for(lambda: dict(read(a).acked).get(NAME, 0) >= offset, a.read_log)
+    wait_for(lambda: dict(read_sync(a).acked).get(NAME, 0) >= offset, a.read_log)
 
     receive_wal(a, ABSENT)  # which reports what it has written, but has flushed nothing
     a.await_sql("select count(write_lsn) from pg_stat_replication", "2")
-    assert list(dict(read(a).acked)) == [NAME]
+    assert list(dict(read_sync(a).acked)) == [NAME]
 
 
 def test_p10_a_replica_with_a_clone_acknowledges_nothing(a, named):
     clone = receive_wal(a, NAME, "--synchronous")
     a.await_sql("select count(flush_lsn) from pg_stat_replication where state = 'streaming'", "2")
-    assert read(a).acked == ()
+    assert read_sync(a).acked == ()
     clone.kill()
-    wait_for(lambda: read(a).acked, a.read_log)
+    wait_for(lambda: read_sync(a).acked, a.read_log)
 
 
 def test_p10_with_remote_apply_only_what_is_replayed_is_acknowledged(a, named):
@@ -186,9 +153,9 @@ def test_p10_with_remote_apply_only_what_is_replayed_is_acknowledged(a, named):
     named.await_sql("select pg_get_wal_replay_pause_state()", "paused")
     a.insert("unapplied")
     offset = a.await_position().offset
-    wait_for(lambda: dict(read(a).acked)[NAME] >= offset, a.read_log)
+    wait_for(lambda: dict(read_sync(a).acked)[NAME] >= offset, a.read_log)
     a.alter(synchronous_commit="remote_apply")
-    assert read(a).mode is SyncMode.SYNCHRONOUS and dict(read(a).acked)[NAME] < offset
+    assert read_sync(a).mode is SyncMode.SYNCHRONOUS and dict(read_sync(a).acked)[NAME] < offset
 
 
 def test_p10_a_setting_that_ends_the_waiting_is_noticed(a):
@@ -222,7 +189,7 @@ def test_p10_a_site_keeps_its_own_synchronous_replication(a, named):
     main = a.conf / "postgresql.conf"
     a.write(main, f"synchronous_standby_names = 'ANY 1 (raftctl)'\n{main.read_text()}")
     a.alter()
-    assert read(a).mode is SyncMode.OWN
+    assert read_sync(a).mode is SyncMode.OWN
     sync(a)
     client = stall(a, "unnamed")
     sync(a)
@@ -242,7 +209,7 @@ def test_p10_an_error_that_prevents_a_reload_is_reported_and_ends_no_waiting(a):
     for line in "no_such_setting = 1", "work_mem = = 1":
         a.write(main, f"{line}\n{text}")
         agent.await_finding("configuration_errors", f"line 1 of {main}")
-        assert read(a)[:2] == (SyncMode.SYNCHRONOUS, (ABSENT,))
+        assert read_sync(a)[:2] == (SyncMode.SYNCHRONOUS, (ABSENT,))
         # One setting has changed, and one is gone. Both await a restart.
         a.write(main, text.replace("max_prepared_transactions = 2", "max_connections = 13"))
         agent.await_finding("configuration_errors")
@@ -257,80 +224,3 @@ def test_whom_a_primary_waits_for_is_no_difference(a, named):
     sync(a, NAME)
     a.alter(default_statistics_target="7")
     named.serve(hosts=(a.address, named.address)).await_finding("settings", "default_statistics_target")
-
-
-# --- former primaries
-
-
-@pytest.mark.parametrize("method", ["rewind", "copy"])
-def test_p10_a_server_gets_its_name_with_the_data_but_not_whom_to_wait_for(a, b, method):
-    diverge(a, b, LOST)
-    if method == "copy":
-        a.unit.stop()
-        subprocess.run(["rm", "-r", a.data], check=True)
-    sync(b, NAME)
-    client = stall(b, "copied")
-    assert a.follow(b, discard=1, replicas=NAME) == method
-    assert is_confirmed(client)
-    assert a.sql("show synchronous_standby_names") == [""]
-
-
-def test_p10_unconfirmed_commits_are_in_one_copy_that_raises_no_problem(a, b):
-    b.detach()
-    sync(a, ABSENT)
-    stall(a, "unconfirmed")
-    a.demote()  # which ends the wait, but tells the client of no success
-    b.promote()
-    (a.data.parent / UNCONFIRMED).mkdir()
-    a.site.give(a.data.parent / UNCONFIRMED)
-    a.write(f"../{UNCONFIRMED}/earlier", "")
-    assert a.run("save", source=b.address, kept=1).line == NOTHING_SAVED
-    assert a.list_beside_data() == [UNCONFIRMED]
-    assert not (a.data.parent / UNCONFIRMED / "earlier").exists()
-    assert a.read_copy(a.data.parent / UNCONFIRMED) == ["first", "unconfirmed"]
-
-
-def test_p10_a_copy_of_unconfirmed_commits_never_takes_room_that_is_needed(a, b):
-    diverge(a, b, LOST)
-    assert a.run("save", source=b.address, kept=1).line == NOTHING_SAVED
-    a.await_position()
-    size = sum(path.stat().st_size for path in (a.data.parent / UNCONFIRMED).rglob("*") if path.is_file())
-    reserve = 100_000_000
-    saved = a.run("save", source=b.address, free_bytes=reserve + size // 2).line
-    assert a.list_beside_data() == [os.path.basename(saved)]
-
-    a.await_position()
-    assert a.attempt("save", source=b.address, free_bytes=reserve).status == 1
-    assert a.run("save", source=b.address, kept=1, free_bytes=reserve + size * 3 // 2).line == NOTHING_SAVED
-    assert a.list_beside_data() == [os.path.basename(saved)]
-
-
-def test_p10_a_canceled_wait_makes_the_copy_a_saved_one(a, b):
-    b.detach()
-    sync(a, ABSENT)
-    client = stall(a, "canceled")
-    a.sql("select pg_cancel_backend(pid) from pg_stat_activity where query ~ '^insert'")
-    assert not is_confirmed(client) and client.returncode == 0
-    a.demote()
-    b.promote()
-    assert a.read_copy(a.run("save", source=b.address, kept=1).line) == ["canceled", "first"]
-
-    a.await_position()
-    a.write(f"{a.log}.1", a.log.read_text())  # as logrotate does
-    a.log.write_text("")
-    assert ".saved-" in a.run("save", source=b.address, kept=1).line
-
-
-@pytest.mark.parametrize(
-    "statement",
-    [
-        "alter role raftctl set synchronous_commit = off",
-        "alter database template1 set synchronous_commit = local",
-        "alter system set synchronous_commit = local",
-        "alter system set log_min_messages = error",
-    ],
-    ids=["role", "database", "server", "log"],
-)
-def test_p10_a_setting_that_may_have_let_a_client_trust_a_commit_makes_the_copy_a_saved_one(a, b, statement):
-    diverge(a, b, statement, LOST)
-    assert ".saved-" in a.run("save", source=b.address, kept=1).line

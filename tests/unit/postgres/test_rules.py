@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftctl.failover.database.sync_state import SyncMode
 from raftctl.postgres import rules
 from raftctl.postgres.rules import FollowMethod, PgSource, PgState, PgTimeline
 
@@ -111,3 +112,34 @@ def test_whatever_postgresql_has_not_put_in_the_data_directory_is_the_hosts():
     own = ["server.key", "postgresql.auto.conf", "pg_hba.conf", "pg_log", "log"]
     others = ["base", "pg_wal", "PG_VERSION", "backup_label", "raftctl.slots", "postgresql.auto.conf.new"]
     assert list(filter(rules.is_host_file, own + others)) == own
+
+
+NAMES = "synchronous_standby_names"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "mode"),
+    [
+        ({}, {}, SyncMode.SYNCHRONOUS),
+        ({NAMES: ""}, {"fsync": "True"}, SyncMode.SYNCHRONOUS),
+        ({"synchronous_commit": "off"}, {"synchronous_commit": "ON"}, SyncMode.SYNCHRONOUS),
+        ({}, {NAMES: ""}, SyncMode.OVERRIDDEN),
+        ({NAMES: "raftctl"}, {NAMES: ""}, SyncMode.OVERRIDDEN),
+        ({NAMES: "ANY 1 (raftctl)"}, {}, SyncMode.OWN),
+        ({}, {NAMES: "*"}, SyncMode.OWN),
+        ({"synchronous_commit": "remote_write"}, {}, SyncMode.LOWERED),
+        ({}, {"fsync": "off"}, SyncMode.LOWERED),
+    ],
+)
+def test_p10_commits_can_wait_unless_a_setting_of_the_site_prevents_it(before, after, mode):
+    entries = [
+        *((*each, "postgresql.conf") for each in before.items()),
+        ("hot_standby", "on", "own"),
+        (NAMES, "FIRST 1 (b)", "waits"),
+        *((*each, "postgresql.auto.conf") for each in after.items()),
+    ]
+    assert rules.judge_waiting(entries, "own", "waits") == (mode, False)
+
+
+def test_p10_commits_cannot_wait_if_the_server_does_not_read_raftctls_file():
+    assert rules.judge_waiting([], "own", "waits")[0] is SyncMode.OVERRIDDEN

@@ -11,6 +11,8 @@ VIP = "10.0.0.5"
     ("name", "own", "theirs", "differs"),
     [
         ("synchronous_standby_names", "", "raftctl", True),
+        ("synchronous_standby_names", "", f'FIRST 2 ("{"a" * 16}","{"b" * 32}")', False),
+        ("synchronous_standby_names", "", 'FIRST 1 ("backup")', True),
         ("primary_conninfo", "host=h2", "", False),
         ("archive_command", "send 10.0.0.1:/h1/", "send 10.0.0.2:/h2/", False),
         ("archive_command", "send 10.0.0.11", "send 10.0.0.21", True),
