@@ -178,6 +178,7 @@ class VerbScheduler:
         self._poll_number = 0  # when the running verb began
         self._is_journaled = self._is_gated = self._is_interrupted = self._has_failed = False
         self._has_exited = False  # since `position` last answered
+        self._has_answered = False
         self._followed = _Attachment()
         self._misses = self._failures = self._strays = 0
         self._poll_at_ns = self._retry_at_ns = self._repeat_at_ns = self._demote_at_ns = self._write_at_ns = 0
@@ -324,7 +325,8 @@ class VerbScheduler:
         self._transition(DatabaseTrigger.SUCCEED)
         position, pid = rules.parse_position(line)
         # A database that has crashed has no final position that is worth a successor's wait.
-        if position.role is not DatabaseRole.DOWN or self._has_failed:
+        # Before the first poll, the report would say that the agent lacks `sync`, which ends that mode.
+        if (position.role is not DatabaseRole.DOWN and self._has_answered) or self._has_failed:
             self._on_position(now, position, pid, self._report.sync._replace(waits=(), acked=()))
 
     def _on_copy_end(self, now: Now, run: VerbRun, failure: VerbError | None, line: str) -> None:
@@ -359,6 +361,7 @@ class VerbScheduler:
         self._misses = self._misses + 1 if is_down else 0
         self.pid = self.pid if is_down else pid
         self._has_exited = self._has_exited and is_down
+        self._has_answered = self._has_answered or not is_down
         self._poll_at_ns = min(
             self._poll_at_ns, now.ns + (URGENT_POLL_NS if self._view.is_urgent else POLL_NS)
         )

@@ -10,6 +10,7 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.database.following import NOTHING_SAVED, LocalData
 from raftctl.failover.database.rules import DatabaseActivity, DataSample, PrimaryRecord, ReplicationView
 from raftctl.failover.database.scheduler import VerbControl, VerbScheduler
+from raftctl.failover.database.sync_state import SyncMode
 from raftctl.failover.model import (
     AgentMode,
     Call,
@@ -304,6 +305,8 @@ def test_a_stop_needs_neither_the_file_nor_a_node():
     scheduler = VerbScheduler()
     scheduler.stop(STOP)
     assert [run.verb.value for run in scheduler.advance(Now(S))] == ["demote"]
+    scheduler.on_end(Now(S), "", "")
+    assert [run.verb.value for run in scheduler.advance(Now(S))] == ["position"]
     scheduler.on_end(Now(S), "", "replica unknown")
     assert list(scheduler.events) == [Completed(DATABASE, Op.STOP)] and scheduler.advance(Now(9 * S)) == []
 
@@ -580,3 +583,139 @@ def test_a_standby_leaves_its_database_to_the_driver():
 def test_p10_the_database_is_never_added_under_an_open_record():
     plan = plan_changes([VIP], [DATABASE, VIP])
     assert plan.start == () and [change.name for change in plan.deferred] == ["replication"]
+
+
+# --- synchronous replication
+
+WAITING = "primary new 300 waits=b acked=b:290"
+AHEAD = "replica old 150"
+KEEPING = SERVING._replace(primary=PRIMARY._replace(kept=("p1",)))
+
+
+def awaiting(change, *names):
+    return CLAIMED._replace(change=change, awaited=names)
+
+
+def promoted(database):
+    database.lease_ns = S
+    database.see(CLAIMED)
+    database.do("start", START)
+    database.do("proceed")
+    database.line = WAITING
+    database.end("primary new 300")
+    database.take()
+    assert [event.error for event in database.events()] == [None]
+    return database
+
+
+@pytest.fixture
+def leader():
+    return promoted(Database(mode=AgentMode.HELD))
+
+
+def test_p10_sync_runs_for_the_committed_list_and_not_for_a_proposed_one(leader):
+    leader.see(CLAIMED._replace(primary=CLAIMED.primary._replace(change=1, awaited=("b",))))
+    assert leader.wait(3) == []
+    leader.see(awaiting(1, "b")._replace(primary=CLAIMED.primary._replace(change=2)))
+    assert (leader.take(), leader.scheduler.running.replicas) == (["sync"], ("b",))
+    leader.end()
+    assert leader.wait(3) == []
+
+
+def test_p10_a_change_is_confirmed_only_with_a_position_from_after_its_sync(leader):
+    leader.see(awaiting(1, "b"))
+    leader.line = None
+    leader.end()
+    assert leader.report.confirmed == 0
+    leader.end(WAITING)
+    assert (leader.report.confirmed, leader.report.sync.acked) == (1, (("b", 290),))
+
+
+def test_p10_a_sync_that_ends_after_the_next_change_confirms_only_its_own(leader):
+    leader.see(awaiting(1, "b"))
+    leader.see(awaiting(2, "b", "c"))
+    leader.end()
+    assert (leader.take(), leader.scheduler.running.replicas) == (["sync", "sync"], ("b", "c"))
+
+
+def test_p10_a_failed_sync_is_reported_and_repeated_and_confirms_nothing(leader):
+    leader.see(awaiting(1, "b"))
+    leader.end("busy", "status 1")
+    assert (leader.take(), leader.report.confirmed) == (["sync"], 0)
+    assert (leader.report.error, leader.wait(0.9), leader.wait(0.2)) == ("sync: status 1: busy", [], ["sync"])
+    leader.end()
+    assert (leader.report.error, leader.report.confirmed, leader.events()) == ("", 1, [])
+
+
+def test_a_new_list_does_not_wait_for_the_retry_of_the_previous_one(leader):
+    leader.see(awaiting(1, "b"))
+    leader.end(error="status 1")
+    leader.see(awaiting(2))
+    assert leader.take() == ["sync", "sync"]
+
+
+def test_a_release_overtakes_a_poll_but_only_once(leader):
+    leader.line = None
+    leader.wait(1)
+    leader.see(awaiting(1))
+    assert leader.take() == ["abandon", "sync"]
+    leader.end(error="status 1")
+    leader.ns += 2 * S
+    assert leader.do("on_view", awaiting(1)) == []
+
+
+def test_a_stop_does_not_wait_for_sync(leader):
+    leader.see(awaiting(1, "b"))
+    assert leader.do("stop", STOP) == ["sync", "kill"]
+    leader.end(error="interrupted")
+    assert (leader.take(), leader.report.error) == (["demote planned"], "")
+
+
+def test_p10_the_next_promotion_counts_its_changes_anew(leader):
+    leader.see(awaiting(1, "b"))
+    leader.end()
+    leader.do("stop", STOP)
+    leader.line = "replica new 301"
+    leader.end(leader.line)
+    leader.events()
+    assert promoted(leader).report.confirmed == 0
+    assert leader.do("on_view", awaiting(1, "b")) == ["sync"]
+
+
+def test_a_standby_never_runs_sync():
+    assert Database(view=awaiting(1, "b")).wait(3) == []
+
+
+def test_p10_a_cleanup_before_the_first_poll_does_not_pass_for_an_older_agent():
+    database = Database(None, mode=AgentMode.HELD)
+    database.do("stop", STOP)
+    database.line = "replica old 100 waits= acked="
+    database.end("replica old 100")
+    assert database.report.sync.mode is SyncMode.SYNCHRONOUS
+
+
+def test_a_replica_follows_again_when_it_gets_or_loses_its_name():
+    database = Database("replica new 200", LocalData("p2"), SERVING)
+    database.end()
+    for name, replicas in ("a", ("a",)), ("", ()):
+        database.take()
+        database.see(SERVING._replace(name=name))
+        assert (database.take(), database.scheduler.running.replicas) == (["follow"], replicas)
+        database.end()
+        assert database.wait(20) == []
+
+
+@pytest.mark.parametrize(
+    ("data", "is_kept"),
+    [
+        (LocalData("p1"), True),
+        (LocalData("p1", is_diverged=True, is_copying=True, is_only_ahead=True), True),
+        (LocalData("other"), False),
+        (LocalData(), False),
+        (LocalData("p1", is_diverged=True), False),
+        (LocalData("p1", is_diverged=True, is_only_ahead=True).after_emergency(), False),
+    ],
+)
+def test_p10_a_copy_is_optional_only_if_all_its_writes_were_made_under_a_kept_promotion(data, is_kept):
+    database = Database(AHEAD, data, KEEPING)
+    assert (database.take(), database.scheduler.running.is_kept) == (["save"], is_kept)
