@@ -45,7 +45,7 @@ _ASYNCHRONOUS = {
     SyncMode.BOUNDED: ("Redis cannot make writes wait", ""),
     SyncMode.OFF: ('"synchronous" is 0', ""),
     SyncMode.MIXED: (
-        "a server has an older release or a custom agent",
+        "a server has an older release or a custom agent, or has yet to answer",
         f"give every server this release and the same agent{_CHOOSE}",
     ),
     SyncMode.OVERRIDDEN: (

@@ -20,11 +20,11 @@ from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.quantities import SECOND
 
 # A node advances at least once a second, so this outlasts one lost frame.
-_NAME_LIMIT = 8
 _HEARD_NS = 2_500_000_000
 # These keep a frame within the size of a record.
 _TEXT_LIMIT = 200
 _COPY_LIMIT = 16
+_NAME_LIMIT = 8
 _END_OF_TIME = 2.0**40
 
 

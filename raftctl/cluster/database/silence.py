@@ -31,9 +31,9 @@ class SilenceWatch:
         """`is_cut_off`: this host has lost a network on which replicas may connect."""
         acks = filter(None, map(self._core.last_ack, sorted(self._core.configuration.voters)))
         has_overslept = self._due is not None and now.since(self._due) > self._gap_ns
-        if has_overslept or all(now.since(each) >= self._gap_ns for each in acks):
+        if is_cut_off or has_overslept or all(now.since(each) >= self._gap_ns for each in acks):
             self._failed_at = now
-        self.may_be_own = is_cut_off or now.since(self._failed_at) < _RECOVERY_NS
+        self.may_be_own = now.since(self._failed_at) < _RECOVERY_NS
 
     def is_silent(self, now: Instant, instance: Instance) -> bool:
         ack = self._core.last_ack(instance)

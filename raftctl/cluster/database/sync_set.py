@@ -14,14 +14,14 @@ failover promotes no other server.** Commits wait for all of `awaited`, so any o
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from raftctl.cluster.database.fitness import Fitness, other_servers
 from raftctl.cluster.database.position_exchange import PositionExchange
 from raftctl.cluster.database.primary_store import PrimaryStore
 from raftctl.cluster.database.silence import SilenceWatch
-from raftctl.failover.database.rules import DatabaseRole, PrimaryRecord, UnfitReason
+from raftctl.failover.database.rules import DatabaseReport, DatabaseRole, PrimaryRecord, UnfitReason
 from raftctl.failover.database.sync_state import SyncMode
 from raftctl.failover.health import backoff_ns
 from raftctl.raft.core import Core
@@ -70,10 +70,16 @@ class _Target(NamedTuple):
     offset: int = 0
 
 
-def choose_limit(fitness: Fitness) -> int:
-    """Return for how many replicas commits may wait. An older release would not obey `synced`."""
-    answering = (each for each in fitness.reports.values() if each.position.role is not DatabaseRole.DOWN)
-    is_possible = all(each.sync.mode.can_acknowledge for each in answering)
+def choose_limit(fitness: Fitness, servers: Iterable[Instance]) -> int:
+    """Return for how many replicas commits may wait.
+
+    An older release would not obey `synced`, so a server that does not answer keeps the mode as it is.
+    """
+    is_possible = all(
+        each.sync.mode.can_acknowledge
+        or (fitness.primary.sync_limit and each.position.role is DatabaseRole.DOWN)
+        for each in (fitness.reports.get(server, DatabaseReport()) for server in servers)
+    )
     own = fitness.report.sync
     return own.limit if own.mode is SyncMode.SYNCHRONOUS and is_possible else 0
 
@@ -94,7 +100,7 @@ class SyncSet:
         self._store = store
         self._exchange = exchange
         self._silence = silence
-        self._lacks: dict[Instance, _Since] = {}  # an offset that it lacks
+        self._polls = (_Since(), _Since())  # the primary's last two offsets
         self._stands: dict[Instance, _Since] = {}  # its own offset, while it is behind
         self._drops: dict[Instance, _Since] = {}  # how many in a row
         self._held: dict[Instance, Instant] = {}  # since when it would have been dropped
@@ -108,11 +114,10 @@ class SyncSet:
         stored = self._store.current
         report = fitness.report
         self._log_committed()
-        if report.position.role is not DatabaseRole.PRIMARY and not fitness.context.is_paused:
+        is_up = report.position.role is DatabaseRole.PRIMARY
+        if not (is_up or fitness.context.is_paused):
             return stored
-        limit = (
-            stored.sync_limit if report.position.role is not DatabaseRole.PRIMARY else choose_limit(fitness)
-        )
+        limit = choose_limit(fitness, other_servers(self._core, self._own)) if is_up else stored.sync_limit
         acked = dict(report.sync.acked)
         self._watch(report.position.offset, acked)
         awaited = self._choose(now, fitness, limit, acked)
@@ -135,7 +140,7 @@ class SyncSet:
         for each in sorted({*other_servers(self._core, self._own), *stored.awaited}):
             why = self._object(now, fitness, each, acked) if limit else DropReason.ASYNCHRONOUS
             if each not in stored.awaited:
-                usable += [each] if not why and self._may_join(now, each) else []
+                usable += [each] if not why and self._may_join(now, each, acked[each]) else []
             elif not why:
                 usable.append(each)
             elif (
@@ -163,17 +168,15 @@ class SyncSet:
         )
 
     def _watch(self, offset: int, acked: Mapping[Instance, int]) -> None:
-        """Note since when each replica has lacked one write, and since when it has also stood still."""
+        """Note the primary's offset, and since when each replica that lacks it has stood still."""
         at = self._exchange.reported_at or LONG_AGO
         behind = {name: reached for name, reached in acked.items() if reached < offset}
-        lacks = {name: each for name, each in self._lacks.items() if behind.get(name, offset) < each.number}
         stands = {name: each for name, each in self._stands.items() if behind.get(name) == each.number}
-        self._lacks = {name: lacks.get(name, _Since(offset, at)) for name in behind}
+        self._polls = self._polls if at == self._polls[1].at else (self._polls[1], _Since(offset, at))
         self._stands = {name: stands.get(name, _Since(reached, at)) for name, reached in behind.items()}
 
-    def _has_lasted(self, watched: Mapping[Instance, _Since], instance: Instance) -> bool:
-        at = self._exchange.reported_at or LONG_AGO
-        return instance in watched and at.since(watched[instance].at) >= _POLLS_NS
+    def _stands_still(self, instance: Instance) -> bool:
+        return instance in self._stands and self._polls[1].at.since(self._stands[instance].at) >= _POLLS_NS
 
     def _object(
         self, now: Instant, fitness: Fitness, instance: Instance, acked: Mapping[Instance, int]
@@ -190,13 +193,13 @@ class SyncSet:
             DropReason.DOWN: frame is None or frame.report.position.role is not DatabaseRole.REPLICA,
             DropReason.DISCONNECTED: instance not in acked,
             DropReason.LAGGING: frame is not None and frame.unfit is UnfitReason.LAGGING,
-            DropReason.STANDSTILL: self._has_lasted(self._stands, instance),
+            DropReason.STANDSTILL: self._stands_still(instance),
         }
         return next((reason for reason, holds in objections.items() if holds), None)
 
-    def _may_join(self, now: Instant, instance: Instance) -> bool:
+    def _may_join(self, now: Instant, instance: Instance, reached: int) -> bool:
         count, at = self._drops.get(instance, _Since())
-        return not self._has_lasted(self._lacks, instance) and now.since(at) >= backoff_ns(count)
+        return reached >= self._polls[0].number and now.since(at) >= backoff_ns(count)
 
     def _note_drop(self, now: Instant, instance: Instance, why: DropReason) -> None:
         count, at = self._drops.get(instance, _Since())
