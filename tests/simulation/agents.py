@@ -30,19 +30,28 @@ def _find_source(database: Database, address: str) -> tuple[Database, Network]:
 def choose_verb(database: Database, argv: Sequence[str], environment: Mapping[str, str]) -> Steps:
     """Return the steps of the verb in the agent's arguments."""
     promotion = environment["RAFTCTL_PROMOTION"]
+    is_extended = environment["RAFTCTL_PROTOCOL"] == "2" and not database.has_old_agent
+    names = tuple(environment["RAFTCTL_REPLICAS"].split()) if is_extended else ()
     database.world.replication.spring(argv[1], database)
+    if argv[1] == "sync":
+        if not is_extended:
+            database.world.fail("P10: an agent is given a verb that it lacks", database.host.name)
+        return database.wait_for(names)
     if argv[1] == "follow":
         source, network = _find_source(database, argv[2])
-        return database.follow(source, network, promotion, may_discard=bool(environment["RAFTCTL_DISCARD"]))
+        may_discard = bool(environment["RAFTCTL_DISCARD"])
+        return database.follow(source, network, promotion, "".join(names), may_discard=may_discard)
     if argv[1] == "save":
-        return database.save(*_find_source(database, environment["RAFTCTL_SOURCE"]))
+        source, network = _find_source(database, environment["RAFTCTL_SOURCE"])
+        is_kept = is_extended and bool(environment["RAFTCTL_KEPT"])
+        return database.save(source, network, promotion, is_kept=is_kept)
     if argv[1] == "promote":
         database.world.applications.check_start(database.host)
         return database.promote(promotion)
     if argv[1] == "demote":
         return database.demote(is_planned=bool(environment["RAFTCTL_PLANNED"]))
     assert argv[1] == "position"
-    return database.position()
+    return database.position(is_extended=is_extended)
 
 
 class AgentProcess:

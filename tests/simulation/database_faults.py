@@ -111,6 +111,22 @@ def _reboot(world: World, rng: Rng, database: Database) -> None:
     shutdowns.shut_down(database.host, _span(rng, 1000, 6000))
 
 
+def _write_large_value(world: World, rng: Rng, database: Database) -> None:
+    database.next_transfer_ns = _span(rng, 2500)
+
+
+def _fail_promotion(world: World, rng: Rng, database: Database) -> None:
+    database.refuses_promotion = True
+    leader = next((host.process for host in world.hosts if host.process and host.process.has_lease), None)
+    if leader and rng.chance(0.5):
+        world.transfers.request(leader, "")
+
+
+def _upgrade_agent(world: World, rng: Rng) -> None:
+    for database in world.replication.databases:
+        database.has_old_agent = False
+
+
 def _cut_off(world: World, rng: Rng, database: Database) -> None:
     own = database.host.address
     others = [address for address in world.addresses if address != own]
@@ -135,6 +151,32 @@ def _strike_at_verb(world: World, rng: Rng, primary: Database) -> None:
         world.transfers.request(primary.host.process, "")
     else:
         rng.choice((_crash, _power_off, _reboot, _cut_off))(world, rng, primary)
+
+
+def _strike_at_sync(world: World, rng: Rng, replica: Database) -> None:
+    """Make a replica leave the list and return, and strike while the primary is told of either."""
+
+    def strike(primary: Database) -> None:
+        name, action = rng.choice(list(_STRIKES.items()))
+        if not world.is_healed and primary.has_power:
+            world.trace("fault", f"{name} at {primary.host.name}")
+            replica.cut_until = world.now + _span(rng, 100, 8000)
+            world.follow_up(
+                _span(rng, 40, 200, 1500), lambda: primary.has_power and action(world, rng, primary)
+            )
+
+    traps = world.replication.traps
+    traps["sync"] = strike if rng.chance(0.4) else lambda primary: traps.update(sync=strike)
+    rng.choice((_crash, _break_link, _reboot, _cut_off))(world, rng, replica)
+
+
+def _lose_after_link(world: World, rng: Rng, primary: Database) -> None:
+    """Lose the primary at about the time when it gives up on a replica."""
+    for replica in world.replication.databases:
+        if replica is not primary and rng.chance(0.7):
+            replica.cut_until = world.now + _span(rng, 12_000)
+    action = rng.choice((_power_off, _power_off, _cut_off, _crash))
+    world.follow_up(_span(rng, 4000), action, world, rng, primary)
 
 
 def _strike_at_nomination(world: World, rng: Rng, primary: Database) -> None:
@@ -188,5 +230,14 @@ INJECTORS: dict[str, Injector] = {
     "reboot": _on(_reboot, primary_share=0.6),
     "strike_at_verb": _on(_strike_at_verb, primary_share=1.0),
     "strike_at_nomination": _on(_strike_at_nomination, primary_share=1.0),
+    "strike_at_sync": _on(_strike_at_sync, primary_share=0.0),
+    "lose_after_link": _on(_lose_after_link, primary_share=1.0),
+    "power_off_replica": _on(_power_off, primary_share=0.0),
+    "cut_off_replica": _on(_cut_off, primary_share=0.0),
+    "busy_checkpointer": _on(_for_a_while("busy_until", 3000, 12_000), primary_share=0.9),
+    "misconfigure_database": _on(_for_a_while("misconfigured_until", 3000, 12_000), primary_share=0.9),
+    "large_value": _on(_write_large_value, primary_share=1.0),
+    "fail_promotion": _on(_fail_promotion, primary_share=0.0),
+    "upgrade_agents": _upgrade_agent,
     "stop_writing": _stop_writing,
 }

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 # Yields nanoseconds, and returns the last line of output.
 Steps = Generator[int, None, str]
 _NAP_NS = 30 * MILLISECOND
+_EFFECT_NS = 2 * SECOND  # how long `sync` waits for its effect
 
 
 class Entry(NamedTuple):
@@ -28,6 +29,7 @@ class Entry(NamedTuple):
     history: str
     at_ns: int
     is_write: bool
+    transfer_ns: int = 0  # how long a large value takes to reach a replica
 
 
 Log = tuple[Entry, ...]
@@ -58,9 +60,16 @@ class Database:
         self.network = Network.FIRST  # on which it has the address of `source`
         self.is_streaming = False
         self.has_power = True
-        # Faults. Each of the first four lasts until the given time.
+        self.name = ""  # under which it acknowledges commits
+        self.has_old_agent = False  # it knows neither `sync` nor RAFTCTL_PROTOCOL
+        self.waits: tuple[str, ...] = ()  # the names of the replicas for which commits really wait
+        self.unconfirmed: list[tuple[int, Entry]] = []  # the commits that are waiting, with their offsets
+        # Faults. Each `until` is the time at which it ends.
         self.hung_until = self.cut_until = self.slow_until = self.full_until = 0
+        self.busy_until = self.misconfigured_until = 0  # a new setting takes effect late, or not at all
         self.lag_ns = 0
+        self.refuses_promotion = False  # once
+        self.next_transfer_ns = 0  # the next write is a large value
         self.is_too_old = False  # its source has dropped the part of the log that it needs next
 
     @property
@@ -79,6 +88,11 @@ class Database:
     def has_position(self) -> bool:
         """Whether `position` names a history."""
         raise NotImplementedError
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether the agent would say that a large value is arriving."""
+        return False
 
     @property
     def may_serve(self) -> bool:
@@ -160,6 +174,7 @@ class Database:
     def _set_primary(self, is_primary: bool) -> None:
         if is_primary != self.is_primary:
             self.is_primary = is_primary
+            self.unconfirmed = []
             self.world.announce(
                 self.host.name, f"the database is {'the primary' * is_primary or 'read-only'}"
             )
@@ -172,8 +187,14 @@ class Database:
 
     def append(self, *, is_write: bool) -> Entry:
         entry = self.ledger.new_entry(self.history, is_write=is_write)
+        entry = entry._replace(transfer_ns=self.next_transfer_ns)
+        self.next_transfer_ns = 0
         self.log += (entry,)
         return entry
+
+    def commit(self, entry: Entry) -> None:
+        """Answer the client of `entry`, which is the last one, as soon as the database may."""
+        self.ledger.note_confirmation(entry)
 
     @property
     def history(self) -> str:
@@ -185,7 +206,8 @@ class Database:
 
     def _receive(self, source: Database) -> None:
         end = len(self.log)
-        while end < len(source.log) and source.log[end].at_ns + self.lag_ns <= self.world.now:
+        sent_ns = self.world.now - self.lag_ns
+        while end < len(source.log) and source.log[end].at_ns + source.log[end].transfer_ns <= sent_ns:
             end += 1
         if end > len(self.log):
             self.log = source.log[:end]
@@ -220,9 +242,12 @@ class Database:
     def _line(self) -> str:
         raise NotImplementedError
 
-    def position(self) -> Steps:
+    def _describe_waits(self) -> str:
+        raise NotImplementedError
+
+    def position(self, *, is_extended: bool) -> Steps:
         yield from self._connect()
-        line = self._line()
+        line = self._line() + self._describe_waits() * is_extended
         yield self._work(10)
         return line
 
@@ -234,8 +259,12 @@ class Database:
             yield from self._connect()
         if pid != self.pid:
             raise VerbFailed("the connection was closed")
+        if self.refuses_promotion and not is_emergency:
+            self.refuses_promotion = False
+            raise VerbFailed("the promotion was refused")
         self.ledger.check_promotion(self, is_emergency=is_emergency)
         self.become_primary(promotion)
+        self.ledger.promoted_logs[promotion] = self.log
         line = self._line()
         yield self._work(10, 10, 200)
         return self.rng.choice((line, ""))
@@ -243,10 +272,17 @@ class Database:
     def demote(self, *, is_planned: bool) -> Steps:
         raise NotImplementedError
 
-    def save(self, source: Database, network: Network) -> Steps:
+    def wait_for(self, names: tuple[str, ...]) -> Steps:
+        """The verb `sync`."""
+        yield 0
+        raise VerbFailed("no such verb")
+
+    def save(self, source: Database, network: Network, promotion: str, *, is_kept: bool) -> Steps:
         raise NotImplementedError
 
-    def follow(self, source: Database, network: Network, promotion: str, *, may_discard: bool) -> Steps:
+    def follow(
+        self, source: Database, network: Network, promotion: str, name: str, *, may_discard: bool
+    ) -> Steps:
         raise NotImplementedError
 
     def _require_room(self) -> None:
@@ -292,6 +328,15 @@ class RedisLike(Database):
             else unknown
         )
         return f"{role} {where} pid={self.pid}"
+
+    def _describe_waits(self) -> str:
+        return " async=bounded"
+
+    @property
+    def is_receiving(self) -> bool:
+        source = self.source
+        is_connected = source and self.is_streaming and not self.is_too_old and self.can_reach(source)
+        return bool(is_connected and any(each.transfer_ns for each in source.log[len(self.log) :][:1]))
 
     def _exit(self, down_ns: int | None) -> None:
         self._history = self._accepted = self._offered = ""
@@ -377,7 +422,7 @@ class RedisLike(Database):
         self.sync()
         return self.rng.choice((line, ""))
 
-    def save(self, source: Database, network: Network) -> Steps:
+    def save(self, source: Database, network: Network, promotion: str, *, is_kept: bool) -> Steps:
         yield from self._connect()
         self._detach()
         self._require_room()
@@ -390,7 +435,9 @@ class RedisLike(Database):
         yield self._work(10)
         return path
 
-    def follow(self, source: Database, network: Network, promotion: str, *, may_discard: bool) -> Steps:
+    def follow(
+        self, source: Database, network: Network, promotion: str, name: str, *, may_discard: bool
+    ) -> Steps:
         yield from self._connect()
         self._set_primary(False)
         if (source, network, promotion) != (self.source, self.network, self._offered):
@@ -413,11 +460,16 @@ class RedisLike(Database):
 
 
 class PostgresLike(Database):
-    """It keeps its position and every write. A standby streams only what extends its own log."""
+    """It keeps its position and every write. A standby streams only what extends its own log.
+
+    A commit is confirmed once each replica in `waits` has said that it has flushed it.
+    """
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._is_stopping = False  # it refuses connections, but still feeds its replicas
+        self._setting: tuple[str, ...] = ()  # what `waits` will be once every process has reloaded
+        self._senders: dict[PostgresLike, tuple[str, int]] = {}  # each replica's name and last reply
         self._commit_rng = host.rng.child("commits")
         self._commit_share = self.world.rng.child("commits").choice(self.world.profile.commit_shares)
 
@@ -433,6 +485,10 @@ class PostgresLike(Database):
         role = "primary" if self.is_primary else "replica"
         return f"{role} {f'{self.history} {len(self.log)}' if self.log else 'empty'} pid={self.pid}"
 
+    def _describe_waits(self) -> str:
+        acked = ",".join(f"{name}:{offset}" for name, offset in self._senders.values() if name)
+        return f" waits={','.join(self._setting)} acked={acked}"
+
     def _connect(self) -> Generator[int, None, None]:
         yield from super()._connect()
         if self._is_stopping:
@@ -440,6 +496,8 @@ class PostgresLike(Database):
 
     def _exit(self, down_ns: int | None) -> None:
         self._is_stopping = False
+        self._setting = self.waits = ()
+        self._senders = {}
         super()._exit(down_ns)
 
     def commits(self) -> bool:
@@ -450,18 +508,38 @@ class PostgresLike(Database):
         self.sync()
         return entry
 
+    def commit(self, entry: Entry) -> None:
+        self.unconfirmed.append((len(self.log), entry))
+        self._confirm()
+
+    def _confirm(self) -> None:
+        acked = dict(self._senders.values())
+        flushed = min((acked.get(name, 0) for name in self.waits), default=len(self.log))
+        while self.unconfirmed and self.unconfirmed[0][0] <= flushed and self.is_responsive:
+            self.ledger.note_confirmation(self.unconfirmed.pop(0)[1])
+
     def tick(self) -> None:
+        # A host without power closes no connection.
+        self._senders = {
+            each: reply
+            for each, reply in self._senders.items()
+            if not each.has_power or (each.source is self and each.is_streaming)
+        }
+        self._confirm()
         source = self.source
         if source and self.can_reach(source) and not self.is_too_old:
             may_connect = self.is_streaming or not source._is_stopping
             self.is_streaming = may_connect and bool(self.log) and is_prefix(self.log, source.log)
             if self.is_streaming:
+                # The reply is a tick late, so a replica can have more than its primary knows.
+                source._senders[self] = self.name, len(self.log)
                 self._receive(source)
                 self.sync()
 
     def become_primary(self, promotion: str) -> None:
         self.source = None
         self.is_streaming = False
+        self._setting = self.waits = ()
         if not self.is_primary:
             self.log += (self.ledger.new_entry(self.ledger.new_history(), is_write=False),)
             self.sync()
@@ -482,6 +560,30 @@ class PostgresLike(Database):
         line = self._line().rpartition(" ")[0]
         yield self._work(100, 100, 1500)
         return line
+
+    def wait_for(self, names: tuple[str, ...]) -> Steps:
+        self.ledger.note_sync(names)
+        yield from self._connect()
+        pid = self.pid
+        end_ns = self.world.now + _EFFECT_NS
+        if self.world.now < self.misconfigured_until:
+            yield _EFFECT_NS
+            raise VerbFailed("the settings were not reloaded")
+        self._setting = names
+        self.world.after(self._work(10, 10, 100), self._reload)
+        while self.waits != names:
+            yield _NAP_NS // 3
+            if pid != self.pid or self.world.now > end_ns:
+                raise VerbFailed("the checkpointer is busy")
+        return ""
+
+    def _reload(self) -> None:
+        if self.world.now < self.busy_until or (self.pid and not self.is_responsive):
+            self.world.after(_NAP_NS, self._reload)
+        elif self.waits != self._setting:
+            self.waits = self._setting
+            hosts = [f"h{name[1:].partition('-')[0]}" for name in self.waits]
+            self.world.announce(self.host.name, f"commits wait for {' and '.join(hosts) or 'nobody'}")
 
     def _finish_stop(self, pid: int, naps: int = 100) -> None:
         """Restart as a standby, once the connected replicas have the whole log."""
@@ -505,10 +607,15 @@ class PostgresLike(Database):
         while not self.pid:
             yield _NAP_NS
 
-    def save(self, source: Database, network: Network) -> Steps:
+    def save(self, source: Database, network: Network, promotion: str, *, is_kept: bool) -> Steps:
         if self._has_no_own_writes(source, network):
             self.ledger.note_needless_copy(self)
             yield self._work(10, 200)
+            return NOTHING_SAVED
+        if is_kept:
+            self.ledger.check_optional_copy(self, promotion)
+            if self.world.now >= self.full_until:
+                yield from self._while_stopped(self._work(50, 50, 3000))
             return NOTHING_SAVED
         self._require_room()
         yield from self._while_stopped(self._work(50, 50, 3000))
@@ -525,7 +632,9 @@ class PostgresLike(Database):
         fork = sum(own is other for own, other in zip(self.log, source.log))
         return fork > 0 and not any(each.is_write for each in self.log[fork:])
 
-    def follow(self, source: Database, network: Network, promotion: str, *, may_discard: bool) -> Steps:
+    def follow(
+        self, source: Database, network: Network, promotion: str, name: str, *, may_discard: bool
+    ) -> Steps:
         if not self.pid:
             yield self._work(200)
             self.start()
@@ -534,8 +643,10 @@ class PostgresLike(Database):
             yield self._work(10, 4000)
             raise VerbFailed("cannot connect to the primary")
         if self.log and is_prefix(self.log, source.log):
+            self.is_streaming = self.is_streaming and (source, name) == (self.source, self.name)
             self.source = source
             self.network = network
+            self.name = name
             yield self._work(200)
             if not self.is_too_old:
                 return ""
@@ -551,6 +662,7 @@ class PostgresLike(Database):
         self.sync()
         self.source = source
         self.network = network
+        self.name = name
         yield from self._await_start()
         return ""
 

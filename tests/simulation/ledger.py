@@ -31,6 +31,9 @@ _TROUBLE_NS = 21 * SECOND
 _KNOWN_NS = 4 * SECOND
 # A primary that raftctl has not promoted is noticed by the next poll.
 _STRAY_NS = 2 * SECOND
+# Beyond `maxLag`, commits may wait this long while their host could release them: 10 s in which a leader
+# suspects itself, and a few polls.
+_STALL_NS = 14 * SECOND
 _LONG_AGO_NS = -(1 << 60)
 
 
@@ -75,6 +78,11 @@ class Ledger:
         self.nomination: tuple[int, Database | None] = (0, None)
         self.heirs: set[Database] = set()  # those that an emergency start has promoted since `tenure` began
         self.live: list[Entry] = []  # the writes that the next primary should have
+        self._confirmed: set[Entry] = set()  # those of which a client was told, by any database
+        self.is_lossless = False  # synchronous replication has begun, and nothing may end it
+        self.promoted_logs: dict[str, Log] = {}  # what each promotion began with
+        self.longest_wait_ns = 0  # of any commit that was confirmed
+        self._stalled_since = 0  # when the primary was last unable to release its commits
         self._served_ns = 0  # for how long primaries have accepted writes
         self._written_ns: dict[Entry, int] = {}  # that time at each write
         self._watched_ns = 0  # that time when the primary last answered, and its leader could commit
@@ -108,6 +116,7 @@ class Ledger:
         entry = database.append(is_write=True)
         database.sync()
         self.live.append(entry)
+        self._confirmed.add(entry)
         self._written_ns[entry] = _LONG_AGO_NS
 
     def write(self, database: Database) -> None:
@@ -117,6 +126,29 @@ class Ledger:
         self._written_ns[entry] = self._served_ns
         if self._is_current(database) or (self.tenure is None and not database.host.emergency.resources):
             self.live.append(entry)
+        database.commit(entry)
+
+    def note_confirmation(self, entry: Entry) -> None:
+        self._confirmed.add(entry)
+        self.longest_wait_ns = max(self.longest_wait_ns, self._world.now - entry.at_ns)
+
+    def note_sync(self, names: tuple[str, ...]) -> None:
+        replication = self._world.replication
+        if len(names) > 2 * replication.sync_limit:  # each may be about to make room for a better one
+            self._world.fail("P10: commits wait for too many replicas", ", ".join(names))
+        self.is_lossless = self.is_lossless or bool(names and replication.is_synchronous)
+
+    def _check_stall(self, database: Database) -> None:
+        """Check that commits do not go on waiting on a primary that has a majority."""
+        now = self._world.now
+        host = database.host
+        is_able = host.process and host.process.has_lease and host.supervisor_alive
+        is_able = is_able and not (host.is_frozen or host.disk_hangs) and self._answers(database)
+        if not is_able or now < max(database.busy_until, database.misconfigured_until):
+            self._stalled_since = now
+        since = max(self._stalled_since, database.unconfirmed[0][1].at_ns)
+        if now - since > self._world.profile.max_lag_ms * MILLISECOND + _STALL_NS:
+            self._world.fail("P10: writes do not resume", f"{host.name} waits for {database.waits}")
 
     def waive(self, command: object, database: Database) -> None:
         """Note that an operator accepts the loss of whatever `database` lacks."""
@@ -144,6 +176,8 @@ class Ledger:
                 self._watched_ns = self._served_ns
         for database in world.replication.databases:
             self._check_lease(database)
+            if database.unconfirmed:
+                self._check_stall(database)
 
     def _overlap(self, rule: str, one: Database, other: Database) -> None:
         excuse = ""
@@ -251,8 +285,8 @@ class Ledger:
         waived = set().union(*self.waived.values())
         lacking = [each for each in self.live if each not in held]
         lost = [each for each in lacking if each not in waived]
-        if lacking:
-            world.announce(database.host.name, f"the database lacks {len(lacking)} acknowledged writes")
+        if missed := self._confirmed.intersection(lacking):
+            world.announce(database.host.name, f"the database lacks {len(missed)} acknowledged writes")
         if len(lost) < len(lacking):
             self.count("a loss that an operator has accepted")
         self._check_loss(database, lost)
@@ -284,7 +318,13 @@ class Ledger:
                 world.fail("P10: a switchover loses writes", f"{name} lacks {len(lost)}")
         else:
             self.count(f"{'a restart in place' if is_same else 'a failover'}{' with a loss' * bool(lost)}")
-        if not lost:
+        if self.is_lossless:
+            self.count("a promotion that may lose no confirmed commit")
+            if missed := self._confirmed.intersection(lost):
+                world.fail(
+                    "P10: a confirmed commit is lost", f"{name} lacks {len(missed)}, from {min(missed)}"
+                )
+        if self.is_lossless or not lost:
             return
         age_ns = max(self._watched_ns, self._served_ns - _TROUBLE_NS) - self._written_ns[lost[0]]
         if age_ns > world.profile.max_lag_ms * MILLISECOND + _LOSS_SLACK_NS:
@@ -326,6 +366,17 @@ class Ledger:
         self.count("a copy")
         self._world.announce(database.host.name, "the database is saved")
         return self._copies
+
+    def check_optional_copy(self, database: Database, promotion: str) -> None:
+        """Check that no client was told of a write that `database` has and `promotion` lacks."""
+        self._check_save(database)
+        extra = set(database.log) - set(self.promoted_logs[promotion])
+        if missed := extra & self._confirmed:
+            name = database.host.name
+            self._world.fail("P10: an optional copy has a confirmed commit", f"{name}: {min(missed)}")
+        self._saved.update(extra)
+        self.count("an optional copy")
+        self._world.announce(database.host.name, "the database has only unconfirmed commits to save")
 
     def check_discard(self, database: Database, log: Log) -> None:
         """Check that `database` may replace its data with `log`."""

@@ -1,4 +1,8 @@
-"""The databases of a run, with a client that writes through the VIP and an operator who runs `promote`."""
+"""The databases of a run, with their clients and an operator who runs `promote`.
+
+Each host that has the VIP has a client, so there is one on each side of a partition. PostgreSQL may also have
+one on its own host, which needs no VIP.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ if TYPE_CHECKING:
     from simulation.world import World
 
 _TICK_NS = 25 * MILLISECOND
+_PROMPT_NS = 8 * _TICK_NS
 _TIMEOUT_NS = 1500 * MILLISECOND
 _FIRST_TOKEN = 1 << 42  # above the tokens of pauses
 # Enough for the longest backoff of a host and of `follow`, and for a copy after them.
@@ -38,6 +43,11 @@ class Replication:
         self.traps: dict[str, Callable[[Database], None]] = {}  # by verb, or "nomination"
         self._write_share = 0.0
         self.is_quiet = False  # the client does not write
+        self._sync_rng = world.rng.child("synchronous")
+        self.sync_limit = self._sync_rng.choice(world.profile.sync_limits)
+        self._has_local_client = self._engine == "postgres" and self._sync_rng.chance(
+            world.profile.local_clients
+        )
 
     def install(self) -> None:
         """Give each server a database. One or several may have data, and one may be serving already."""
@@ -49,6 +59,9 @@ class Replication:
             if host.eligibility.priority:
                 host.database = ENGINES[self._engine](host)
                 self.databases.append(host.database)
+        if self._sync_rng.chance(world.profile.old_agents):
+            for database in self._sync_rng.sample(self.databases, self._sync_rng.choice((1, 1, 5))):
+                database.has_old_agent = True
         for database in rng.sample(self.databases, rng.choice(world.profile.seeded)):
             database.become_primary("before")
             world.ledger.seed(database)
@@ -63,13 +76,23 @@ class Replication:
         holders = self._world.kernels.holders
         return [each for each in self.databases if each.is_writable and (each.host, ADDRESSES[0]) in holders]
 
+    @property
+    def is_synchronous(self) -> bool:
+        """Whether the configuration and the agents allow commits to wait."""
+        has_old_agent = any(each.has_old_agent for each in self.databases)
+        return self._engine == "postgres" and self.sync_limit > 0 and not has_old_agent
+
     def _tick(self) -> None:
         world = self._world
         world.after(_TICK_NS, self._tick)
         world.ledger.tick(_TICK_NS)
         for database in self.databases:
             database.tick()
-        for database in self.serving:
+        written = self.serving
+        tenure = world.ledger.tenure
+        if self._has_local_client and tenure and not tenure.is_over and tenure.database not in written:
+            written += [tenure.database] * tenure.database.is_writable
+        for database in written:
             if not self.is_quiet and self._rng.chance(self._write_share):
                 world.ledger.write(database)
 
@@ -126,6 +149,8 @@ class Replication:
                 host.bring_up()
         for each in self.databases:
             each.hung_until = each.cut_until = each.full_until = each.lag_ns = 0
+            each.busy_until = each.misconfigured_until = each.next_transfer_ns = 0
+            each.refuses_promotion = False
             each.slow_until = min(each.slow_until, now)
 
     def must_converge(self, follow_advice: Callable[[World], None]) -> None:
@@ -163,7 +188,7 @@ class Replication:
         """Whether one database serves, and the others stream from it and could take over."""
         serving = self.serving
         process = serving[0].host.process if len(serving) == 1 else None
-        return bool(process and process.reports_leader) and all(
+        return bool(process and process.reports_leader and self._is_protected(serving[0])) and all(
             each is serving[0]
             or (
                 each.source is serving[0]
@@ -175,6 +200,14 @@ class Replication:
             for each in self.databases
         )
 
+    def _is_protected(self, primary: Database) -> bool:
+        """Return True if commits are confirmed, and wait for as many replicas as they should."""
+        status = primary.host.process.published.replication
+        wanted = min(self.sync_limit, len(self.databases) - 1) if self.is_synchronous else 0
+        is_prompt = all(self._world.now - each.at_ns < _PROMPT_NS for _, each in primary.unconfirmed[:1])
+        synced = sum(each.is_synced for each in status.servers)
+        return is_prompt and len(primary.waits) == synced == wanted and not status.view.primary.stalled
+
     def _describe(self) -> str:
         lines = []
         for database in self.databases:
@@ -182,4 +215,5 @@ class Replication:
             state = process.machine.promotions.objection or "fit" if process else "down"
             source = database.source.host.name if database.source else "none"
             lines.append(f"{database.host.name}: {len(database.log)} entries, source {source}, {state}")
+            lines += [f"it waits for {database.waits}"] * database.is_primary
         return "; ".join(lines)

@@ -50,6 +50,7 @@ _OPTIONS: dict[str, dict] = {
     "vip": {"vips": True},
     **{name: {"vips": True, "engines": (name,)} for name in ENGINES},
     **{f"vip-on-{each.value}-network": {"vips": True, "placements": ((each,),)} for each in Network},
+    **{f"synchronous-{limit}": {"sync_limits": (limit,)} for limit in (0, 1)},
     "fast-timeouts": {"timing": FAST_TIMING},
     "disk": {"disks": 1.0},
     "three-units": {"lists_all_services": True},
@@ -84,6 +85,9 @@ _PROFILE = Profile(
     seeded=(0,),
     write_shares=(1.0,),
     commit_shares=(1.0,),
+    sync_limits=(2,),
+    old_agents=0.0,
+    local_clients=0.0,
 )
 
 
@@ -136,7 +140,7 @@ class Story:
         form = re.sub(f"{_RESOURCE}((,| and) {_RESOURCE})*", "RESOURCES", form)
         if form not in SENTENCES:
             raise BadScript("unknown sentence; see SENTENCES in tests/simulation/stories.py")
-        if form not in ("wait N s", "status", "problems"):
+        if form not in ("wait N s", "status", "problems", "commits"):
             self._since = self.world.now
         spans = [int(float(number) * SECOND) for number in numbers]
         for host in [self.world.host_at(f"tcp://{name}:8089") for name in names] or [self]:
@@ -145,6 +149,21 @@ class Story:
     def show_problems(self) -> None:
         for name, reply in self._checker.replies().items():
             self.log.append(f"{name}  {'critical: ' if is_critical(reply) else ''}{codes(reply)}")
+
+    def show_commits(self) -> None:
+        """Show the longest wait of a commit since the last time, and each replica's name and standing."""
+        ledger = self.world.ledger
+        self.log.append(f"the longest wait was {ledger.longest_wait_ns / SECOND:.1f} s")
+        ledger.longest_wait_ns = 0
+        status = _leader(self.world).process.published.replication
+        self.log.append(f"mode: {status.mode.value}")
+        for database in self.world.replication.databases:
+            process = database.host.process
+            for server in status.servers if process and not database.is_primary else ():
+                if server.instance == process.instance:
+                    parts = ["named"] * bool(database.name) + ["synchronous"] * server.is_synced
+                    parts.append("can take over" if server.can_take_over else "cannot take over")
+                    self.log.append(f"{database.host.name}  {', '.join(parts)}")
 
     def show_status(self) -> None:
         for host in self.world.hosts:
@@ -261,6 +280,11 @@ def _transfer(host: Host) -> None:
     )
 
 
+def _downgrade_agent(host: Host) -> None:
+    host.database.has_old_agent = True
+    host.world.ledger.is_lossless = False
+
+
 def _for_a_while(name: str) -> Callable[[Host, int], None]:
     return lambda host, span_ns: setattr(host.database, name, host.world.now + span_ns)
 
@@ -274,6 +298,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "wait N s": lambda story, span_ns: story.world.run_until(story.world.now + span_ns),
     "status": Story.show_status,
     "problems": Story.show_problems,
+    "commits": Story.show_commits,
     "HOST loses power": _stay_down(Host.lose_power),
     "HOST shuts down": shutdowns.shut_down,
     "HOST shut down": shutdowns.shut_down,
@@ -371,6 +396,13 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "replication to HOST lags by N s": lambda host, ns: setattr(host.database, "lag_ns", ns),
     "there is no room for a copy for N s on HOST": _for_a_while("full_until"),
     "the agent is slow for N s on HOST": _for_a_while("slow_until"),
+    "the checkpointer is busy for N s on HOST": _for_a_while("busy_until"),
+    "the agent is replaced with an old one on HOST": _downgrade_agent,
+    "the agent is upgraded on HOST": lambda host: setattr(host.database, "has_old_agent", False),
+    "the next promote fails on HOST": lambda host: setattr(host.database, "refuses_promotion", True),
+    "a value that needs N s to replicate is written on HOST": lambda host, ns: setattr(
+        host.database, "next_transfer_ns", ns
+    ),
     "the database crashes on HOST": lambda host: host.database.crash(SECOND // 5),
     "the database loses its data on HOST": lambda host: host.database.erase(SECOND // 5),
     "operator promotes HOST": lambda host: host.world.replication.promote(host, host.database),
