@@ -79,6 +79,7 @@ def test_put_reports_unreadable_stdin(tmp_path, monkeypatch, capfd):
 def test_commands_accept_any_node_of_a_cluster_file(command, tmp_path, capfd):
     replies = {
         "state": {"state": "LEADER", "clusterId": "c"},
+        "status": {"state": {"state": "LEADER"}, "members": []},
         command: {"paused": command == "pause", "changed": True, "runsAt": None},
     }
     with FakeDaemon(**replies) as one, FakeDaemon(**replies) as other:

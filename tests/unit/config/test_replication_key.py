@@ -76,3 +76,14 @@ def test_the_agent_is_told_the_accepted_losses(tmp_path, keys, accepted):
 def test_only_a_loss_that_is_named_can_be_accepted(tmp_path, value):
     with pytest.raises(UsageError, match="acceptLoss"):
         load_node(tmp_path, replication="postgres-agent", acceptLoss=value)
+
+
+@pytest.mark.parametrize(("keys", "limit"), [({}, 2), ({"synchronous": 0}, 0), ({"synchronous": 6}, 6)])
+def test_commits_wait_for_two_replicas_unless_the_file_says_otherwise(tmp_path, keys, limit):
+    assert load_node(tmp_path, replication={"run": "postgres-agent", **keys}).replication.sync_limit == limit
+
+
+@pytest.mark.parametrize("value", [-1, 7, 1.5, True, "on", []])
+def test_synchronous_must_be_a_number_of_replicas(tmp_path, value):
+    with pytest.raises(UsageError, match="synchronous"):
+        load_node(tmp_path, replication={"run": "postgres-agent", "synchronous": value})

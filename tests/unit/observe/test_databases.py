@@ -21,6 +21,7 @@ from raftctl.failover.database.rules import (
     ServerDatabase,
     UnfitReason,
 )
+from raftctl.failover.database.sync_state import SyncMode, SyncState
 from raftctl.failover.notify.alerts import DELAYED_NS, PROMPT_NS, RESTART_NS
 from raftctl.kv.takeover_record import Pause
 from raftctl.observe import databases, drill, metrics, page
@@ -64,9 +65,9 @@ def server(name, database, **fields):
     )
 
 
-def status_of(*members, last="h1", **fields):
+def status_of(*members, last="h1", mode=SyncMode.UNSUPPORTED, **fields):
     is_serving = any(each.is_leader for each in members)
-    replication = ReplicationStatus(ReplicationView(PrimaryRecord(last)), is_serving, ())
+    replication = ReplicationStatus(ReplicationView(PrimaryRecord(last)), is_serving, (), mode)
     facts = cluster_facts(*members, WITNESS, status=node_status(replication=replication, **fields))
     state = StateReply("LEADER", address=address("h1"))
     return StatusReply(state, facts.members, problems=diagnose(facts), replication=facts.replication)
@@ -197,11 +198,81 @@ def test_the_text_the_page_and_the_metrics_show_role_lag_and_copy():
         (DatabaseRow(DatabaseRole.REPLICA, unfit=UnfitReason.UNKNOWN), "any number"),
         (databases.to_row(UNWATCHED, 0.0, with_output=False), "any number"),
         (FIT, "the very last"),
+        (FIT._replace(unfit=UnfitReason.NOT_SYNCED), "may lack the last commits that h1 has confirmed"),
     ],
 )
 def test_the_loss_is_never_understated(database, loss):
     summary = ReplicationSummary(address("h1"), has_had_primary=True)
     assert loss in databases.describe_loss("h2", database, [row("h1")], summary)
+
+
+# --- synchronous replication
+
+SYNCED = FIT._replace(synchronous=True)
+UNSYNCED = FIT._replace(can_take_over=False, unfit=UnfitReason.NOT_SYNCED)
+
+
+@pytest.mark.parametrize(
+    ("mode", "replica", "text", "codes"),
+    [
+        (SyncMode.SYNCHRONOUS, SYNCED, "synchronous", []),
+        (SyncMode.SYNCHRONOUS, None, "synchronous, but commits are on h1 only", ["database_single_copy"]),
+        (SyncMode.OWN, FIT, "synchronous as far as", []),
+        (SyncMode.OFF, FIT, "asynchronous, because", []),
+        (SyncMode.BOUNDED, FIT, "asynchronous, because Redis", []),
+        (SyncMode.UNSUPPORTED, FIT, "asynchronous, because the agent", []),
+        (SyncMode.MIXED, FIT, "asynchronous, because a server", ["database_asynchronous"]),
+        (SyncMode.OVERRIDDEN, FIT, "asynchronous, because the primary", ["database_asynchronous"]),
+        (SyncMode.LOWERED, FIT, "asynchronous, because the primary", ["database_asynchronous"]),
+    ],
+)
+def test_p10_the_text_the_page_and_the_metrics_name_the_mode(mode, replica, text, codes):
+    status = status_of(server("h1", PRIMARY), server("h2", replica), mode=mode)
+    assert [each.code.value for each in status.problems if each.code.value.startswith("database")] == codes
+    assert any(line.startswith(f"replication: {text}") for line in describe(status))
+    assert f"Replication is {text}" in page.render(page.Overview(status, (), 0.0)).decode()
+    lines = metrics.render(metrics.MetricSources(status, metrics.Counters(), {}, 0, 0, {})).splitlines()
+    assert f'raftctl_replication_mode{{mode="{mode.value}"}} 1' in lines
+    assert ('raftctl_database_synchronous{server="tcp://h2:8089"} 1' in lines) == (replica is SYNCED)
+
+
+def test_a_single_copy_is_no_problem_in_a_pause_without_a_primary_or_on_the_only_server():
+    mode = SyncMode.SYNCHRONOUS
+    for found in (
+        problems(PRIMARY, FIT, mode=mode, pause=Pause(is_on=True)),
+        problems(None, UNSYNCED, mode=mode),
+        problems(PRIMARY, mode=mode),
+    ):
+        assert "database_single_copy" not in found
+
+
+def test_a_row_says_whether_a_replica_is_synchronous_and_for_how_many_a_primary_waits():
+    def to_row(role, *, is_synced):
+        sent = DatabaseReport(DataPosition(role, "a", 2), sync=SyncState(waits=("b", "c")))
+        return databases.to_row(
+            ServerDatabase("h", sent, None, 0, 0, False, "", is_synced), 0.0, with_output=False
+        )
+
+    replica = to_row(DatabaseRole.REPLICA, is_synced=True)
+    assert (databases.describe(replica), replica.waits_for) == ("replica, synchronous", 0)
+    assert to_row(DatabaseRole.PRIMARY, is_synced=False).waits_for == 2
+
+
+@pytest.mark.parametrize(
+    ("primary_ms", "replica", "delay_ns"),
+    [
+        pytest.param(2000, server("h2", FIT, state_ms=600_000), RESTART_NS, id="after a switchover"),
+        pytest.param(600_000, row("h2", ProblemCode.PEER_RESTARTING), RESTART_NS, id="during a reboot"),
+        pytest.param(600_000, server("h2", UNSYNCED, state_ms=2000), RESTART_NS, id="after a reboot"),
+        pytest.param(600_000, server("h2", UNSYNCED, state_ms=600_000), PROMPT_NS, id="with a broken link"),
+        pytest.param(600_000, server("h2", None), PROMPT_NS, id="after a power loss"),
+    ],
+)
+def test_p10_the_alert_for_a_single_copy_waits_only_for_a_planned_change(primary_ms, replica, delay_ns):
+    status = status_of(server("h1", PRIMARY, state_ms=primary_ms), replica, mode=SyncMode.SYNCHRONOUS)
+    delays = {each.subject.code: each.delay_ns for each in to_observation(status, "noon").problems}
+    assert delays["database_single_copy"] == delay_ns
+    assert delays.get("database_unfit", delay_ns) == delay_ns
 
 
 # --- the findings of a built-in agent
@@ -214,6 +285,7 @@ FINDING_CODES = {
     FindingKind.SETTINGS: "database_differs",
     FindingKind.UNUSABLE: "database_unusable",
     FindingKind.UNHEARD: "database_unusable",
+    FindingKind.CONF_ERRORS: "database_unusable",
 }
 
 

@@ -33,7 +33,15 @@ from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.kv.jobs import JOB_PREFIX
 from raftctl.observe.metrics import METRICS, Counters, MetricSources, Sample
 from raftctl.observe.problems import ProblemCode
-from raftctl.observe.report import DatabaseRow, MemberReport, MemberRow, NetworkLink, StateReply, StatusReply
+from raftctl.observe.report import (
+    DatabaseRow,
+    MemberReport,
+    MemberRow,
+    NetworkLink,
+    ReplicationSummary,
+    StateReply,
+    StatusReply,
+)
 from raftctl.resources import environment
 from raftctl.server import http_server
 from raftctl.util import codec, exit_status
@@ -128,7 +136,7 @@ def metrics():
     own = MemberRow(
         "", report=MemberReport("LEADER", 1, 1, 1, links=(NetworkLink(peer.address, Network.FIRST),))
     )
-    status = StatusReply(StateReply("LEADER"), members=(own, peer))
+    status = StatusReply(StateReply("LEADER"), members=(own, peer), replication=ReplicationSummary())
     jobs = {f"{JOB_PREFIX}job".encode(): (b"{}", 1)}
     measured = MetricSources(status, Counters(), {"leader": 1}, 0, 0, jobs)
     for metric in METRICS:

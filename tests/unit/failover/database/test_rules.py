@@ -17,6 +17,7 @@ from raftctl.failover.database.rules import (
     age_samples,
     count_reached,
     inherit,
+    lose_sight,
     may_be_first,
     must_save,
     nominate,
@@ -202,3 +203,58 @@ def test_p10_a_replica_may_take_a_new_history_before_it_has_the_end_of_the_old_o
     primary = PRIMARY._replace(samples=(DataSample("a", 100), DataSample("b", 100)))
     assert why_unfit(primary, "h3", at("b 5")) is UnfitReason.LAGGING
     assert must_save(nominate(primary, "h3", at("b 5"), "p3"), at("a 100"), "p1")
+
+
+# --- synchronous replication, and Redis's marks
+
+SYNCHRONOUS = PRIMARY._replace(sync_limit=2, awaited=("h2", "h3"), change=3, synced=("h2",), kept=("p1",))
+MARKED = PRIMARY._replace(stalled=("h3",))
+
+
+@pytest.mark.parametrize(
+    ("primary", "host", "text", "reason"),
+    [
+        (SYNCHRONOUS, "h1", "b 400", None),
+        (SYNCHRONOUS, "h2", "b 200", None),
+        (SYNCHRONOUS, "h2", "empty", UnfitReason.EMPTY),
+        (SYNCHRONOUS, "h2", "b 199", UnfitReason.LAGGING),
+        (SYNCHRONOUS, "h3", "b 999", UnfitReason.NOT_SYNCED),
+        (SYNCHRONOUS._replace(may_have_gaps=True), "h2", "b 400", None),
+        (SYNCHRONOUS._replace(is_final=True), "h3", "b 400", None),
+        (SYNCHRONOUS._replace(is_final=True, has_failed=True), "h2", "b 399", None),
+        (SYNCHRONOUS._replace(is_final=True, has_failed=True), "h3", "b 399", UnfitReason.INCOMPLETE),
+        (SYNCHRONOUS._replace(chosen="h3", chosen_history="b"), "h3", "b 1", None),
+        (lose_sight(SYNCHRONOUS), "h2", "b 400", UnfitReason.UNWATCHED),
+        (MARKED, "h2", "b 200", None),
+        (MARKED, "h3", "b 400", UnfitReason.STALLED),
+        (MARKED._replace(is_final=True), "h3", "b 400", None),
+    ],
+)
+def test_p10_a_failover_promotes_only_a_database_that_the_record_trusts(primary, host, text, reason):
+    assert why_unfit(primary, host, at(text)) is reason
+
+
+def test_p10_a_nomination_keeps_the_mode_and_trusts_no_replica():
+    record = nominate(SYNCHRONOUS, "h2", at("b 400"), "p3")
+    assert (record.sync_limit, record.awaited, record.synced, record.change) == (2, (), (), 0)
+
+
+@pytest.mark.parametrize(
+    ("primary", "host", "text", "former", "kept"),
+    [
+        (SYNCHRONOUS, "h2", "b 300", ("h1",), ("p1", "p2")),
+        (SYNCHRONOUS._replace(is_final=True), "h3", "b 400", ("h1", "h2"), ("p1", "p2")),
+        (SYNCHRONOUS, "h1", "b 400", ("h2",), ()),
+        (SYNCHRONOUS, "h1", "primary b 400", (), ()),
+        (SYNCHRONOUS._replace(chosen="h2"), "h2", "b 400", (), ()),
+        (FINAL, "h2", "b 400", (), ()),
+    ],
+)
+def test_p10_a_nomination_remembers_who_has_every_confirmed_commit(primary, host, text, former, kept):
+    record = nominate(primary, host, at(text), "p3")
+    assert (record.former, record.kept) == (former, kept)
+
+
+def test_p10_nothing_is_trusted_after_an_emergency_start():
+    record = inherit(SYNCHRONOUS._replace(former=("h2",)), "h3")
+    assert (record.synced, record.former, record.kept) == ((), (), ())

@@ -21,8 +21,11 @@ from raftctl.failover.database.rules import (
     DataSample,
     PrimaryRecord,
     ReplicationView,
+    Verb,
 )
+from raftctl.failover.database.scheduler import VerbRun
 from raftctl.failover.model import Emergency, Script
+from raftctl.failover.notify.events import Facts
 from raftctl.resources import emergency
 from raftctl.resources.context import NodeContext
 from raftctl.resources.database import driver, local_data
@@ -167,3 +170,32 @@ def test_a_builtin_agent_is_polled_in_its_process_and_copies_in_another(start, m
     assert (report.agent, report.is_replaying, report.findings) == (AgentKind.BUILTIN, True, found)
     assert [each.argv for each in running()] == [(*child_program(), "postgres-agent", "save")]
     assert [call.verb for call, _ in calls] == ["position"]
+
+
+def test_p10_a_long_position_is_read_to_its_end(start):
+    context = start(LocalData("p2"))
+    acked = tuple((f"{number:032x}", 123_456_789_012) for number in range(5))
+    line = "replica new 200 waits= acked=" + ",".join(f"{name}:{offset}" for name, offset in acked)
+    assert len(line) > 200
+    (process,) = running()
+    process.emit(line)
+    process.exit(OK._replace(line=line[:200]))
+    assert context.reports.current(DatabaseReport).sync.acked == acked
+
+
+def test_the_agent_is_judged_by_the_limit_in_the_configuration(start):
+    context = start(replication=Replication(Script(("/agent", "-q"), SECOND), sync_limit=1))
+    answer(context, "replica new 200 waits= acked=")
+    assert context.reports.current(DatabaseReport).sync.limit == 1
+
+
+@pytest.mark.parametrize(
+    ("run", "replicas", "kept"),
+    [(VerbRun(Verb.SYNC, replicas=("a", "b")), "a b", ""), (VerbRun(Verb.SAVE, is_kept=True), "", "1")],
+)
+def test_a_custom_agent_gets_the_protocol_in_its_environment(tmp_path, run, replicas, kept):
+    _, environment, _ = driver.prepare_verb(
+        node([], 0, str(tmp_path)), Script(("/agent",), SECOND), Facts(), run
+    )
+    found = [environment[f"RAFTCTL_{name}"] for name in ("PROTOCOL", "REPLICAS", "KEPT")]
+    assert found == ["2", replicas, kept]

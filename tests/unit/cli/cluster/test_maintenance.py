@@ -1,0 +1,33 @@
+"""The command `pause`."""
+
+from __future__ import annotations
+
+import pytest
+from support.fakes.daemon import FakeDaemon
+from support.samples.facts import row
+
+from raftctl.observe.report import DatabaseRow, StateReply, StatusReply
+from raftctl.util import codec
+from raftctl.util.errors import TimedOut
+from raftctl.util.exit_status import DONE
+
+pytestmark = pytest.mark.slow
+
+PAUSED = {"paused": True, "changed": True, "runsAt": None}
+
+
+def waiting_for(count):
+    return codec.encode(
+        StatusReply(StateReply("LEADER"), (row("h1", database=DatabaseRow(waits_for=count)),))
+    )
+
+
+def test_p10_pause_returns_once_commits_wait_for_nobody(cli):
+    daemon = FakeDaemon(pause=PAUSED, status=[waiting_for(2), waiting_for(1), waiting_for(0)])
+    assert cli(daemon, "pause", "--json")[0] == DONE
+    assert [each["action"] for each in daemon.requests].count("status") >= 3
+
+
+def test_p10_pause_fails_if_commits_go_on_waiting(cli):
+    status, _, errors = cli(FakeDaemon(pause=PAUSED, status=waiting_for(1)), "pause", "--timeout", "1s")
+    assert status == TimedOut.exit_status and "commits still wait" in errors
