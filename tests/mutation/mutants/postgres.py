@@ -332,4 +332,25 @@ MUTANTS = (
         "if False:",
         _UNCONFIRMED,
     ),
+    Mutant(
+        "postgres_restart_keeps_waiting",
+        "postgres/start.sh",
+        "rm -f /run/postgresql/raftctl.conf",
+        ":",
+        _SYNC,
+    ),
+    Mutant(
+        "postgres_waits_for_any_name",
+        "postgres/waiting.py",
+        "if not all(re.fullmatch(_NAME, name) for name in names):",
+        "if False:",
+        _SYNC,
+    ),
+    Mutant(
+        "postgres_clone_acknowledges",
+        "postgres/waiting.py",
+        "tuple(sorted(acked))",
+        "tuple({each.name: each for each in acked}.values())",
+        _SYNC,
+    ),
 )

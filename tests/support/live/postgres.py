@@ -43,7 +43,7 @@ port = {port}
 unix_socket_directories = '{root}'
 hba_file = '{conf}/pg_hba.conf'
 ident_file = '/dev/null'
-fsync = on
+fsync = {fsync}
 lc_messages = C
 shared_buffers = 1MB
 dynamic_shared_memory_type = mmap
@@ -264,7 +264,7 @@ class PgHost:
         (self.conf / "conf.d").mkdir(parents=True)
         self.data.parent.mkdir()
         names = {"address": self.address, "port": self.site.port, "root": self.root, "conf": self.conf}
-        (self.conf / "postgresql.conf").write_text(_SETTINGS.format(**names))
+        (self.conf / "postgresql.conf").write_text(_SETTINGS.format(**names, fsync=self.site.fsync))
         (self.conf / "pg_hba.conf").write_text(_RULES)
         self.write(self.cluster.own_conf, "hot_standby = on\n")
         script = read_resource("postgres/start.sh").decode().replace("/run/postgresql", self.cluster.run_root)
@@ -449,6 +449,7 @@ class PgSite:
     def __init__(self, root, prefix, user):
         self.root = root
         self.port = str(free_ports(1)[0])
+        self.fsync = "off"
         self._user = user
         self.give(root)
         self.version = self.run(f"{prefix}/bin/pg_ctl", "-V").split()[2].partition(".")[0]

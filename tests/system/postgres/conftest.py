@@ -22,6 +22,12 @@ def site(prepared_site):
 
 
 @pytest.fixture
+def with_fsync(site, monkeypatch):
+    """Without it, the agent makes no commit wait."""
+    monkeypatch.setattr(site, "fsync", "on")
+
+
+@pytest.fixture
 def a(site):
     host = site.hosts[0]
     host.create(site.images[0], keeps_role=True)

@@ -11,6 +11,8 @@ from support.live.postgres_commits import ABSENT, NAME, commit, is_confirmed, re
 from raftctl.failover.database.sync_state import SyncMode, parse_sync
 from raftctl.postgres.libpq import QueryError
 
+pytestmark = pytest.mark.usefixtures("with_fsync")
+
 # Only for a `sync` that cannot succeed.
 GIVE_UP_S = 0.5
 

@@ -9,6 +9,8 @@ from support.live.postgres_commits import ABSENT, NAME, is_confirmed, stall, syn
 
 from raftctl.failover.database.following import NOTHING_SAVED
 
+pytestmark = pytest.mark.usefixtures("with_fsync")
+
 LOST = "insert into rows values ('lost')"
 UNCONFIRMED = "main.unconfirmed"
 
