@@ -126,10 +126,14 @@ class SyncSet:
         if change and report.confirmed == change:
             if self._target[:2] != (stored.promotion, change):
                 self._target = _Target(stored.promotion, change, report.position.offset)
-            synced = tuple(
-                each for each in awaited if each in synced or acked.get(each, -1) >= self._target.offset
-            )
+            synced = tuple(each for each in awaited if each in synced or self._has_target(each, acked))
         return stored._replace(sync_limit=limit, awaited=awaited, synced=synced, former=(), change=change)
+
+    def _has_target(self, each: Instance, acked: Mapping[Instance, int]) -> bool:
+        # While a replica is disconnected, a clone can acknowledge in its name. So the host must agree.
+        frame = self._exchange.heard.get(each)
+        is_reported = frame is not None and frame.report.position.offset >= self._target.offset
+        return is_reported and acked.get(each, -1) >= self._target.offset
 
     def _choose(
         self, now: Instant, fitness: Fitness, limit: int, acked: Mapping[Instance, int]

@@ -20,6 +20,7 @@ class Leader(ServingLeader):
         self.limit = limit
         self.lags = dict.fromkeys(replicas, 0)  # of those that are connected
         self.stuck = {}  # the offsets that do not move
+        self.cloned = set()  # the replicas whose acknowledgments come from another database
         self.waits = ()
         self.confirmed = 0
         self.can_sync = self.can_commit = True
@@ -37,6 +38,9 @@ class Leader(ServingLeader):
         if self.can_sync and self.confirmed != committed.change:
             self.confirmed, self.waits = committed.change, committed.awaited
         acked = [ReplicaAck(each, self.stuck.get(each, self.offset - lag)) for each, lag in self.lags.items()]
+        for each in (self.lags.keys() & self.exchange.heard.keys()) - self.cloned:
+            position = self.exchange.heard[each].report.position
+            self.change_report(each, position=position._replace(offset=self.offset))
         sync = SyncState(self.mode, self.waits, tuple(acked), self.limit)
         self.exchange.receive_report(
             self.now, DatabaseReport(self.position, sync=sync, confirmed=self.confirmed)
@@ -81,6 +85,16 @@ def test_p10_a_replica_that_returns_needs_a_new_position():
     leader.lags["b"] = 1
     leader.run(2000)
     assert (leader.confirmed, leader.lists) == (3, ("b", ""))
+
+
+def test_p10_a_clone_cannot_vouch_for_a_disconnected_replica():
+    leader = Leader("b")
+    leader.cloned.add("b")
+    leader.run(5000)
+    assert leader.lists == ("b", "")
+    leader.cloned.clear()
+    leader.run(1000)
+    assert leader.lists == ("b", "b")
 
 
 FAULTS = {
