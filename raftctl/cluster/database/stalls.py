@@ -78,8 +78,8 @@ class StallWatch:
         """Return the replica's position, unless it has got anything since the first of the polls."""
         frame = self._exchange.heard.get(instance)
         position = frame.report.position if frame else DataPosition()
-        first, last = self._polls[0], self._polls[-1]
-        has_caught_up = position.offset > first.offset or position.offset >= last.offset
+        last = self._polls[-1]
+        has_caught_up = position.offset > self._polls[0].offset or position.offset >= last.offset
         return None if position.history == last.history and has_caught_up else position
 
     def _has_stalled(self, now: Instant, instance: Instance) -> bool:

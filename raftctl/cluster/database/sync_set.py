@@ -139,7 +139,8 @@ class SyncSet:
         self, now: Instant, fitness: Fitness, limit: int, acked: Mapping[Instance, int]
     ) -> tuple[Instance, ...]:
         stored = self._store.current
-        held, self._held = self._held, {}
+        held = self._held
+        self._held = {}
         usable = []
         for each in sorted({*other_servers(self._core, self._own), *stored.awaited}):
             why = self._object(now, fitness, each, acked) if limit else DropReason.ASYNCHRONOUS
@@ -212,8 +213,8 @@ class SyncSet:
         self._reasons[instance] = why
 
     def _log_committed(self) -> None:
-        before, self._logged = self._logged, self._store.committed
-        after = self._logged
+        before = self._logged
+        after = self._logged = self._store.committed
         for each in before.awaited if before.promotion == after.promotion else ():
             if each not in after.awaited and each in self._reasons:
                 what = f"stops waiting for the database on {self._core.name(each)}"
