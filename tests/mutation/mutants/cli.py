@@ -719,4 +719,12 @@ MUTANTS = (
         "{layout.AGENT} & files.keys()",
         ("unit cli/deploy/directory",),
     ),
+    # --- P10: a failover loses no confirmed commit
+    Mutant(
+        "pause_returns_before_the_release",
+        "cli/cluster/maintenance.py",
+        "return not any(row.database and row.database.waits_for for row in members)",
+        "return True",
+        ("unit cli/cluster/maintenance",),
+    ),
 )

@@ -104,4 +104,33 @@ MUTANTS = (
         "False",
         ("unit observe/databases",),
     ),
+    # --- P10: a failover loses no confirmed commit
+    Mutant(
+        "asynchronous_mode_is_no_problem",
+        "observe/databases.py",
+        "if remedy:",
+        "if False:",
+        ("unit observe/databases",),
+    ),
+    Mutant(
+        "single_copy_is_no_problem",
+        "observe/databases.py",
+        "if name := _find_only_copy(members, summary):",
+        "if name := '':",
+        ("unit observe/databases",),
+    ),
+    Mutant(
+        "single_copy_alerts_after_a_switchover",
+        "observe/alerts.py",
+        "or problem.code in _SETTLING[1:]",
+        "",
+        ("unit observe/databases",),
+    ),
+    Mutant(
+        "single_copy_alerts_during_a_reboot",
+        "observe/alerts.py",
+        "ProblemCode.NO_STANDBY, ProblemCode.DATABASE_SINGLE_COPY,",
+        "ProblemCode.NO_STANDBY,",
+        ("unit observe/databases",),
+    ),
 )

@@ -795,4 +795,12 @@ MUTANTS = (
         "if False:",
         ("unit resources/database/builtin",),
     ),
+    # --- P10: a failover loses no confirmed commit
+    Mutant(
+        "long_position_is_cut_short",
+        "resources/database/driver.py",
+        "outcome._replace(line=last[0]) if outcome.succeeded else outcome",
+        "outcome",
+        ("unit resources/database/driver",),
+    ),
 )

@@ -13,6 +13,7 @@ from simulation.world import Violation
 from raftctl.cluster.database import sampling
 from raftctl.cluster.database.promotion import Promotions
 from raftctl.cluster.database.promotion_check import PromotionCheck
+from raftctl.cluster.database.sync_set import SyncSet
 from raftctl.failover import controller
 from raftctl.failover.database import rules as replication
 from raftctl.failover.database.rules import DatabaseRole
@@ -47,6 +48,7 @@ STORIES = {
         lambda self, now: None,
     ),
     "a failover loses too much": (
+        "the agent is replaced with an old one on h1; "  # or the replicas would be marked
         "replication to h2 and h3 is cut for 30 s; wait 13 s; h1 loses power; wait 7 s",
         sampling,
         "age_samples",
@@ -73,6 +75,36 @@ def test_p10_a_story_notices_a_broken_rule(rule, monkeypatch):
     monkeypatch.setattr(owner, name, replacement)
     with pytest.raises(Violation) as caught:
         run_text("\n".join(["cluster with redis", *steps.split("; "), ""]))
+    assert caught.value.rule == f"P10: {rule}"
+
+
+def _keep_every_promotion(primary, host, position, promotion, nominate=replication.nominate):
+    return nominate(primary, host, position, promotion)._replace(kept=(primary.promotion,))
+
+
+def _object_only_to_joining(sync, now, fitness, instance, acked, original=SyncSet._object):
+    return None if instance in fitness.primary.awaited else original(sync, now, fitness, instance, acked)
+
+
+_LOST_ALONE = "replication to h2 is cut for 8 s; wait 3 s; h1 loses power; wait 7 s"
+SYNCHRONOUS_STORIES = {
+    "a confirmed commit is lost": (_LOST_ALONE, replication, "find_distrust", lambda primary, host: None),
+    "an optional copy has a confirmed commit": (
+        f"{_LOST_ALONE}; operator promotes h2; wait 1 s; h1 boots; wait 3 s",
+        replication,
+        "nominate",
+        _keep_every_promotion,
+    ),
+    "writes do not resume": ("h2 loses power; wait 25 s", SyncSet, "_object", _object_only_to_joining),
+}
+
+
+@pytest.mark.parametrize("rule", SYNCHRONOUS_STORIES)
+def test_p10_a_story_notices_a_broken_rule_for_synchronous_commits(rule, monkeypatch):
+    steps, owner, name, replacement = SYNCHRONOUS_STORIES[rule]
+    monkeypatch.setattr(owner, name, replacement)
+    with pytest.raises(Violation) as caught:
+        run_text("\n".join(["cluster with postgres and witness", *steps.split("; "), ""]))
     assert caught.value.rule == f"P10: {rule}"
 
 

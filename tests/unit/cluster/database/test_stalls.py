@@ -121,7 +121,7 @@ def test_p10_no_replica_is_marked_because_of(excuse):
 def test_polls_in_quick_succession_count_as_one():
     leader = Leader()
     leader.lag = None
-    for _ in range(10):
+    for _ in range(5):
         leader.poll()
-        leader.run(100)
+        leader.run(200)
         assert not leader.is_marked
