@@ -153,6 +153,12 @@ def _strike_at_verb(world: World, rng: Rng, primary: Database) -> None:
         rng.choice((_crash, _power_off, _reboot, _cut_off))(world, rng, primary)
 
 
+def _unless_healed(action: Action, world: World, rng: Rng, database: Database) -> None:
+    """Nothing would repair a cut that begins after the healing."""
+    if database.has_power and not world.is_healed:
+        action(world, rng, database)
+
+
 def _strike_at_sync(world: World, rng: Rng, replica: Database) -> None:
     """Make a replica leave the list and return, and strike while the primary is told of either."""
 
@@ -161,9 +167,7 @@ def _strike_at_sync(world: World, rng: Rng, replica: Database) -> None:
         if not world.is_healed and primary.has_power:
             world.trace("fault", f"{name} at {primary.host.name}")
             replica.cut_until = world.now + _span(rng, 100, 8000)
-            world.follow_up(
-                _span(rng, 40, 200, 1500), lambda: primary.has_power and action(world, rng, primary)
-            )
+            world.follow_up(_span(rng, 40, 200, 1500), _unless_healed, action, world, rng, primary)
 
     traps = world.replication.traps
     traps["sync"] = strike if rng.chance(0.4) else lambda primary: traps.update(sync=strike)
@@ -176,7 +180,7 @@ def _lose_after_link(world: World, rng: Rng, primary: Database) -> None:
         if replica is not primary and rng.chance(0.7):
             replica.cut_until = world.now + _span(rng, 12_000)
     action = rng.choice((_power_off, _power_off, _cut_off, _crash))
-    world.follow_up(_span(rng, 4000), action, world, rng, primary)
+    world.follow_up(_span(rng, 4000), _unless_healed, action, world, rng, primary)
 
 
 def _strike_at_nomination(world: World, rng: Rng, primary: Database) -> None:
