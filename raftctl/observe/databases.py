@@ -49,8 +49,8 @@ _ASYNCHRONOUS = {
         f"give every server this release and the same agent{_CHOOSE}",
     ),
     SyncMode.OVERRIDDEN: (
-        "the primary's synchronous_standby_names is set to be empty",
-        f"remove that setting, also with ALTER SYSTEM RESET, and reload{_CHOOSE}",
+        "the primary's synchronous_standby_names is set to be empty, or conf.d/raftctl.conf is not read",
+        f"remove that setting, also with ALTER SYSTEM RESET, or restore that file, and reload{_CHOOSE}",
     ),
     SyncMode.LOWERED: (
         "the primary's synchronous_commit or fsync is not on",

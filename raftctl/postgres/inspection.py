@@ -9,6 +9,7 @@ import contextlib
 import functools
 import json
 import os
+import re
 import socket
 import sys
 import threading
@@ -45,6 +46,7 @@ _WAL_LIMIT = (
 _WAL_LIMITS = f"select redo_lsn, pg_last_wal_replay_lsn(), {_WAL_LIMIT} from pg_control_checkpoint()"
 _OVERDUE_SLOTS = f"""select slot_name from pg_replication_slots
     where not active and pg_current_wal_lsn() - restart_lsn > {_WAL_LIMIT} order by 1"""
+_AWAITS_USUAL_NAME = r"select where current_setting('synchronous_standby_names') ~* '\mraftctl\M'"
 # An earlier release has not granted this.
 _SOURCE = """select pg_conf_load_time(), host(inet_server_addr()), host(inet_client_addr())
     where not pg_is_in_recovery() and has_table_privilege('pg_file_settings', 'select')"""
@@ -217,12 +219,22 @@ class Inspector:
             "select current_setting('primary_conninfo') from pg_stat_wal_receiver where status = 'streaming'"
         )
         for (conninfo,) in server.query(sql):
-            conninfo += " application_name=raftctl-agent"
-            with contextlib.closing(libpq.connect(conninfo, prefers_replication=True)) as source:
+            own = f"{conninfo} application_name=raftctl-agent"
+            with contextlib.closing(libpq.connect(own, prefers_replication=True)) as source:
                 if source.query("select where not pg_is_in_recovery()"):
+                    self._take_usual_name(source, conninfo)
                     found[FindingKind.IDLE_SLOTS] = self._follow_slots(_read_slots(source.query))
                     self._lead_slots(source)
                     self._compare_settings(source, found)
+
+    def _take_usual_name(self, source: PgConnection, conninfo: str) -> None:
+        """A site's own synchronous_standby_names needs that name, also in a pause, which runs no `follow`."""
+        usual = re.sub("application_name=[0-9a-f]{16,}", "application_name=raftctl", conninfo)
+        if usual != conninfo and source.query(_AWAITS_USUAL_NAME):
+            with self._server.locked():
+                if self._server.query("show primary_conninfo") == [[conninfo]]:  # it has not been promoted
+                    self._server.query(f"alter system set primary_conninfo = {libpq.quote(usual)}")
+                    self._server.query("select pg_reload_conf()")
 
     def _follow_slots(self, theirs: dict[str, PgSlot]) -> list[str]:
         """Return the slots to report."""

@@ -187,11 +187,9 @@ def judge_waiting(entries: Iterable[Sequence[str]], own_conf: str, waits_file: s
     values = {}
     is_last = False
     for name, value, file in entries:
-        if file == own_conf:
-            is_last = True
-        elif file != waits_file:
+        if file != waits_file:
             values[name] = value.lower()
-            is_last = is_last and name != "synchronous_standby_names"
+            is_last = file == own_conf or (is_last and name != "synchronous_standby_names")
     level = values.get("synchronous_commit", "on")
     if values.get("synchronous_standby_names"):
         return SyncMode.OWN, False

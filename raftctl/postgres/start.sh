@@ -15,7 +15,7 @@ data=$2
 [ -e "$data/PG_VERSION" ]
 : > "$data/standby.signal"
 [ "$1" = -D ] || exit 0
-rm -f /run/postgresql/raftctl.conf  # whom commits waited for
+[ ! -d /run/postgresql ] || : > /run/postgresql/raftctl.conf  # whom commits waited for
 bin=/usr/lib/postgresql/$(cat "$data/PG_VERSION")/bin
 control=$(LC_ALL=C "$bin/pg_controldata" "$data")
 

@@ -1,6 +1,6 @@
 """Makes commits wait for replicas, and tells whether they do (P10); see `cluster/database/sync_set.py`.
 
-The setting is a file in /run, which `start.sh` removes. Unlike ALTER SYSTEM, that needs neither a free
+The setting is a file in /run, which `start.sh` empties. Unlike ALTER SYSTEM, that needs neither a free
 connection nor room on the disk, and no copy or backup inherits it.
 """
 
@@ -22,6 +22,7 @@ from raftctl.postgres.server import PgServer
 from raftctl.util.errors import RaftctlError
 
 _EFFECT_S = 2.0
+_CONFIRM_S = 0.2
 # Only a replica's server uses such a name. A base backup reports positions too, but has no durable copy.
 _NAME = "[0-9a-f]{16,63}"
 _SENDERS = f"""pg_stat_get_wal_senders() sender join pg_stat_get_activity(null) using (pid)
@@ -33,6 +34,8 @@ _FILES = """select lower(name), setting, sourcefile from pg_file_settings
     where sourcefile like '%/raftctl.conf'
     or lower(name) in ('synchronous_standby_names', 'synchronous_commit', 'fsync') order by seqno"""
 _IS_WAITING = "select from pg_stat_get_activity(null) where wait_event = 'SyncRep'"
+_CHECKPOINTING = """select pg_current_wal_flush_lsn() from pg_stat_get_activity(null)
+    where backend_type = 'checkpointer' and coalesce(wait_event, '') !~ '^Checkpoint(erMain|WriteDelay)$'"""
 _BUSY = "PostgreSQL's checkpointer is busy, and has not reloaded its settings"
 # Only a commit that has written WAL waits.
 _PROBE = "comment on role raftctl is 'replication, managed by raftctl'"
@@ -75,7 +78,7 @@ class PgWaits:
 
     def clear(self) -> None:
         """Wait for nobody after the next reload."""
-        files.remove_file(self._cluster.waits_file)
+        files.update(self._cluster.waits_file, "")  # PostgreSQL would keep logging a missing file
 
     def require(self, names: Sequence[str]) -> None:
         """The verb `sync`."""
@@ -92,6 +95,7 @@ class PgWaits:
             files.update(self._cluster.own_conf, own if include in own else own + include)
             files.update(self._cluster.waits_file, f"synchronous_standby_names = '{value}'\n")
         else:
+            self._await_checkpointer()
             self.clear()
         os.kill(postmaster.pid, signal.SIGHUP)
         end_s = time.monotonic() + _EFFECT_S
@@ -99,6 +103,22 @@ class PgWaits:
             _nap(end_s, "PostgreSQL has not reloaded its settings; see its log in /var/log/postgresql")
         if names or self._server.query("show synchronous_standby_names") == [[""]]:  # or it is the site's own
             self._prove(names, end_s)
+
+    def _await_checkpointer(self) -> None:
+        """Without a list, no replica releases a commit, and only the checkpointer ends the waiting.
+
+        So while that is busy, keep a list whose replicas still confirm. That delays no release.
+        """
+        end_s = time.monotonic() + _EFFECT_S
+        offset = 0
+        with contextlib.suppress(QueryError):  # the release must not depend on a connection
+            while rows := self._server.query(_CHECKPOINTING, _CONFIRM_S):
+                state = self.read()
+                acked = dict(state.acked)
+                if not state.waits or any(acked.get(name, -1) < offset for name in state.waits):
+                    return
+                offset = rules.parse_lsn(rows[0][0])
+                _nap(end_s, _BUSY, _CONFIRM_S)
 
     def _prove(self, names: Sequence[str], end_s: float) -> None:
         """A change takes effect only once the senders and the checkpointer have reloaded, so try a commit."""

@@ -24,6 +24,7 @@ from raftctl.cli import output
 from raftctl.cli.cluster import names
 from raftctl.cli.commands import LONGEST_WAIT_S, REPLY_S
 from raftctl.cli.waiting import retry
+from raftctl.failover.database.rules import Verb, VerbError
 from raftctl.observe.summary import pending_stops
 from raftctl.util.errors import RaftctlError
 from raftctl.util.exit_status import DONE
@@ -115,7 +116,11 @@ def pause(options: argparse.Namespace) -> int:
 
     def is_released() -> bool:
         members = daemon.call(actions.STATUS, StatusRequest(), options.timeout).members
-        return not any(row.database and row.database.waits_for for row in members)
+        return not any(
+            each.waits_for or VerbError.decode(each.error or "").verb == Verb.SYNC.value
+            for each in (row.database for row in members)
+            if each
+        )
 
     # The operator may go on to stop a replica, or raftctl.
     retry(is_released, time.monotonic() + options.timeout, "paused, but commits still wait for a replica")

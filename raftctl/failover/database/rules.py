@@ -374,6 +374,8 @@ def why_unfit(primary: PrimaryRecord, host: str, position: DataPosition) -> Unfi
     if not count_reached(primary, position):
         return UnfitReason.LAGGING
     distrust = find_distrust(primary, host)
+    if distrust is UnfitReason.STALLED and is_complete(primary, position):
+        distrust = None  # only its raftctl was away
     if primary.is_final:
         is_excused = primary.has_failed and not distrust
         return None if is_excused or is_complete(primary, position) else UnfitReason.INCOMPLETE

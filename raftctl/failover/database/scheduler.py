@@ -233,6 +233,8 @@ class VerbScheduler:
         self._view = view
         if (view.source, view.primary.promotion) != (before.source, before.primary.promotion):
             self._poll_at_ns = self._retry_at_ns = self._failures = 0
+        if view.name != before.name:
+            self._followed = _Attachment()  # the agent may have changed the name during a pause
         if view.change != before.change:
             self._sync_at_ns = 0
         if view.poll != before.poll or view.is_urgent > before.is_urgent:

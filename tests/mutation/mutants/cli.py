@@ -723,8 +723,8 @@ MUTANTS = (
     Mutant(
         "pause_returns_before_the_release",
         "cli/cluster/maintenance.py",
-        "return not any(row.database and row.database.waits_for for row in members)",
-        "return True",
+        "each.waits_for or VerbError",
+        "VerbError",
         ("unit cli/cluster/maintenance",),
     ),
 )

@@ -335,7 +335,7 @@ MUTANTS = (
     Mutant(
         "postgres_restart_keeps_waiting",
         "postgres/start.sh",
-        "rm -f /run/postgresql/raftctl.conf",
+        ": > /run/postgresql/raftctl.conf",
         ":",
         _SYNC,
     ),

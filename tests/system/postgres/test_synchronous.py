@@ -8,8 +8,10 @@ import pytest
 from support.live.cluster import WAIT_TIMEOUT_S, wait_for
 from support.live.postgres_commits import ABSENT, NAME, commit, is_confirmed, read_sync, stall, sync
 
+from raftctl.agent.files import read_text
 from raftctl.failover.database.sync_state import SyncMode, parse_sync
 from raftctl.postgres.libpq import QueryError
+from raftctl.util import process_groups
 
 pytestmark = pytest.mark.usefixtures("with_fsync")
 
@@ -91,6 +93,35 @@ def test_p10_sync_fails_until_the_checkpointer_has_reloaded(a, named):
     assert is_confirmed(client)
 
 
+def test_a_release_waits_for_a_busy_checkpointer_only_while_the_replica_confirms(a, named):
+    sync(a, NAME)
+    where = "from pg_stat_activity where backend_type = 'checkpointer'"
+    (pid,) = map(int, a.sql(f"select pid {where}"))
+
+    def catch_at_work():
+        os.kill(pid, signal.SIGCONT)
+        client = a.spawn("psql", "-c", "checkpoint")
+        while client.poll() is None:
+            os.kill(pid, signal.SIGSTOP)
+            wait_for(lambda: process_groups.is_stopped(pid), "the checkpointer has stopped")
+            if a.sql(f"select wait_event is distinct from 'CheckpointerMain' {where}") == ["t"]:
+                return True
+            os.kill(pid, signal.SIGCONT)
+        return False
+
+    try:
+        wait_for(catch_at_work, "the checkpointer is busy")
+        assert a.attempt("sync", effect_s=GIVE_UP_S).status == 1
+        assert read_sync(a).waits == (NAME,) and is_confirmed(commit(a, "meanwhile"))
+        named.crash()
+        client = stall(a, "alone")
+        assert a.attempt("sync", effect_s=GIVE_UP_S).status == 1
+        assert read_sync(a).waits == ()
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    assert is_confirmed(client)
+
+
 def test_p10_sync_fails_until_each_wal_sender_has_reloaded(a, named):
     sync(a, NAME)
     with frozen(a, "walsender"):
@@ -99,7 +130,7 @@ def test_p10_sync_fails_until_each_wal_sender_has_reloaded(a, named):
 
 def test_sync_takes_only_the_names_of_replicas(a):
     assert a.attempt("sync", replicas="*", effect_s=GIVE_UP_S).status == 1
-    assert not os.path.exists(a.cluster.waits_file)
+    assert not read_text(a.cluster.waits_file)
 
 
 def test_p10_a_demotion_confirms_no_waiting_commit_and_a_promotion_waits_for_nobody(a):
@@ -198,6 +229,14 @@ def test_p10_a_site_keeps_its_own_synchronous_replication(a, named):
     named.follow(a)
     assert is_confirmed(client)
     assert a.sql("select sync_state from pg_stat_replication") == ["quorum"]
+
+
+def test_a_replica_takes_the_name_that_a_sites_own_setting_awaits_without_a_follow(a, named):
+    a.alter(synchronous_standby_names="ANY 1 (raftctl)")
+    client = stall(a, "unnamed")
+    agent = named.serve(hosts=(a.address, named.address))
+    wait_for(lambda: agent.call("position") and client.poll() is not None, named.read_log)
+    assert is_confirmed(client)
 
 
 # --- findings

@@ -143,3 +143,11 @@ def test_p10_commits_can_wait_unless_a_setting_of_the_site_prevents_it(before, a
 
 def test_p10_commits_cannot_wait_if_the_server_does_not_read_raftctls_file():
     assert rules.judge_waiting([], "own", "waits")[0] is SyncMode.OVERRIDDEN
+
+
+@pytest.mark.parametrize(
+    "name, value, mode",
+    [(NAMES, "ANY 1 (raftctl)", SyncMode.OWN), ("synchronous_commit", "off", SyncMode.LOWERED)],
+)
+def test_p10_a_setting_that_the_site_has_added_to_raftctls_file_counts(name, value, mode):
+    assert rules.judge_waiting([(name, value, "own")], "own", "waits")[0] is mode

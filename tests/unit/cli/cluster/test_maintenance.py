@@ -16,9 +16,9 @@ pytestmark = pytest.mark.slow
 PAUSED = {"paused": True, "changed": True, "runsAt": None}
 
 
-def waiting_for(count):
+def waiting_for(count, error=None):
     return codec.encode(
-        StatusReply(StateReply("LEADER"), (row("h1", database=DatabaseRow(waits_for=count)),))
+        StatusReply(StateReply("LEADER"), (row("h1", database=DatabaseRow(waits_for=count, error=error)),))
     )
 
 
@@ -28,6 +28,9 @@ def test_p10_pause_returns_once_commits_wait_for_nobody(cli):
     assert [each["action"] for each in daemon.requests].count("status") >= 3
 
 
-def test_p10_pause_fails_if_commits_go_on_waiting(cli):
-    status, _, errors = cli(FakeDaemon(pause=PAUSED, status=waiting_for(1)), "pause", "--timeout", "1s")
+@pytest.mark.parametrize(
+    "reply", [waiting_for(1), waiting_for(0, "sync: status 1")], ids=["listed", "failed"]
+)
+def test_p10_pause_fails_if_commits_go_on_waiting(cli, reply):
+    status, _, errors = cli(FakeDaemon(pause=PAUSED, status=reply), "pause", "--timeout", "1s")
     assert status == TimedOut.exit_status and "commits still wait" in errors
