@@ -55,7 +55,9 @@ class RedisAgent(DatabaseAgent):
         else:
             info, users = server.poll()
         line = server.describe(info) + SyncState(SyncMode.BOUNDED).render() * call.is_extended
-        return AgentAnswer(call.number, line, False, rules.is_receiving(info), self.inspector.observe(info, users))
+        return AgentAnswer(
+            call.number, line, False, rules.is_receiving(info), self.inspector.observe(info, users)
+        )
 
     def follow(self, source: str, call: AgentCall, *, may_discard: bool) -> None:
         self._server.follow(source, call.promotion)

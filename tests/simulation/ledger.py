@@ -63,6 +63,7 @@ class _Tenure:
         self.is_switchover = False
         self.is_closed = False  # its host has committed the end of `record`
         self.logs: dict[Database, Log] = {}  # what each database had when it ended
+        self.followers: list[Database] = []  # those that had its history then
 
 
 class Ledger:
@@ -234,7 +235,9 @@ class Ledger:
         if self._is_current(database):
             self.tenure.is_over = True
             self.tenure.is_switchover = is_switchover
-            self.tenure.logs = {each: each.log for each in self._world.replication.databases}
+            databases = self._world.replication.databases
+            self.tenure.logs = {each: each.log for each in databases}
+            self.tenure.followers = [each for each in databases if each.history == database.history]
 
     def note_demotion(self, database: Database) -> None:
         """Note that `demote` is about to make `database` read-only."""
@@ -330,6 +333,8 @@ class Ledger:
         if age_ns > world.profile.max_lag_ms * MILLISECOND + _LOSS_SLACK_NS:
             world.fail("P10: a failover loses too much", f"{name} lacks the last {age_ns / SECOND:.1f} s")
         for other, log in tenure.logs.items():
+            if is_same and not database.has_position and other not in tenure.followers:
+                continue  # only a replica with the last sample beats that primary (P10.5)
             if other is not database and lost[0] in log and lost[0] in other.log and self._is_eligible(other):
                 world.fail("P10: a newer replica is passed over", f"{other.host.name} by {name}")
 

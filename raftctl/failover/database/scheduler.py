@@ -458,7 +458,8 @@ class VerbScheduler:
 
     def _must_sync(self, now: Now) -> bool:
         is_new = self.phase is DatabasePhase.PRIMARY and self._view.change not in (0, self._confirmed)
-        return is_new and self._is_due(now, self._sync_at_ns)
+        # Repeating it on a database that hangs would delay the polls that end in a failover.
+        return is_new and not (self._misses and self._sync_at_ns) and self._is_due(now, self._sync_at_ns)
 
     def _next_run(self, now: Now) -> VerbRun | None:
         if self.phase is DatabasePhase.PROMOTING:

@@ -190,7 +190,7 @@ class RedisHost:
         return self._locate("demote", is_planned=is_planned)
 
     def follow(self, source, promotion="p1"):
-        self.agent.follow(source.address, promotion, may_discard=False)
+        self.agent.follow(source.address, AgentCall(1, "follow", promotion), may_discard=False)
         self.catch_up(source)
 
     def findings(self):

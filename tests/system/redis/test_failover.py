@@ -211,7 +211,7 @@ def test_p10_a_saved_copy_has_the_writes_that_the_new_primary_lacks(add_host, a,
     a.ask("SET", "lost", 1)
     a.restart()
     b.promote("p2")
-    copy = a.agent.save(b.address)
+    copy = a.agent.save(b.address, is_kept=False)
     assert os.listdir(main.COPIES) == [os.path.basename(copy)]
     a.follow(b, "p2")
     assert a.keys() == {"first"}
@@ -223,7 +223,7 @@ def test_p10_a_saved_copy_has_the_writes_that_the_new_primary_lacks(add_host, a,
 
 
 def test_p10_a_server_receives_no_more_writes_once_it_is_saved(a, b):
-    b.agent.save(a.address)
+    b.agent.save(a.address, is_kept=False)
     assert b.info()["master_port"] == "0"
 
 
@@ -232,7 +232,7 @@ def test_a_save_waits_for_a_snapshot_in_the_background(a):
     a.set("rdb-key-save-delay", 200_000)
     a.ask("BGSAVE")
     a.set("rdb-key-save-delay", 0)
-    assert os.path.getsize(a.agent.save(""))
+    assert os.path.getsize(a.agent.save("", is_kept=False))
 
 
 @pytest.mark.parametrize("trouble", ["no room for the snapshot", "no room for the copy", "snapshot", "copy"])
@@ -248,7 +248,7 @@ def test_p10_a_save_that_fails_leaves_nothing_behind(a, monkeypatch, trouble):
     if trouble == "copy":
         monkeypatch.setattr(os, "fsync", fail)
     with pytest.raises((RaftctlError, OSError), match=r"no room|refuses SAVE|is full"):
-        a.agent.save("")
+        a.agent.save("", is_kept=False)
     assert os.listdir(main.COPIES) == [] and a.keys() == {"first"}
 
 

@@ -664,6 +664,15 @@ def test_a_release_overtakes_a_poll_but_only_once(leader):
     assert leader.do("on_view", awaiting(1)) == []
 
 
+def test_a_failing_sync_does_not_delay_the_polls_of_a_primary_that_hangs(leader):
+    leader.see(awaiting(1))
+    leader.line = None
+    leader.end(error="timed out")
+    leader.ns += 5 * S
+    leader.end(error="timed out")
+    assert leader.take() == ["sync"]
+
+
 def test_a_stop_does_not_wait_for_sync(leader):
     leader.see(awaiting(1, "b"))
     assert leader.do("stop", STOP) == ["sync", "kill"]
