@@ -32,7 +32,11 @@ _FASTEST_MONITOR_MS = {
 }
 _FASTEST_NODE_S = {"network_partition_timeout": 2, "postgresql_restart_failure_timeout": 1}
 # These are the values of raftctl's agent.
-_TIMEOUTS = "wal_sender_timeout = 10s\nwal_receiver_timeout = 10s\nwal_retrieve_retry_interval = 1s"
+_BY_HAND = """\
+listen_addresses = '*'
+wal_sender_timeout = 10s
+wal_receiver_timeout = 10s
+wal_retrieve_retry_interval = 1s"""
 
 
 class AutoFailover(System):
@@ -46,7 +50,7 @@ class AutoFailover(System):
         self.cycle_s = 1 if is_fastest else 5
 
     def _control(self, host, words, status=0):
-        return self.run(host, f"cd / && {AS_POSTGRES} PGDATA={_DATA} pg_autoctl {words}", status)
+        return self.run(host, f"cd / && {AS_POSTGRES} env PGDATA={_DATA} pg_autoctl {words}", status)
 
     def _create(self, host, words):
         options = f"--pgctl {BIN}/pg_ctl --hostname {address_of(host)} --auth trust --no-ssl"
@@ -93,7 +97,7 @@ class ByHand(System):
     def set_up(self):
         first, second = self.servers
         self.on(self.servers, f"echo host replication postgres samenet trust >> {CONF}/pg_hba.conf")
-        self.on(self.servers, f"echo {shlex.quote(_TIMEOUTS)} >> {CONF}/postgresql.conf")
+        self.on(self.servers, f"echo {shlex.quote(_BY_HAND)} >> {CONF}/postgresql.conf")
         self.on(self.servers, self.database.start)
         copy = f"{AS_POSTGRES} pg_basebackup -R -c fast -h {address_of(first)} -D {DATA}"
         unit = self.database.unit

@@ -19,7 +19,7 @@ from harness.hosts import BOOT_LIMIT_S, expect, in_parallel, load_lab, wait_for
 
 from steps.databases.system import LIMIT_S, PERIOD_S, System, address_of, numbers
 from steps.replication.postgres_steps import AS_POSTGRES, sql
-from steps.replication.site import session
+from steps.replication.site import cut_at_once, session
 
 _OURS, _REFERENCE = "raftctl-postgres", "by-hand"
 _ROUNDS = 9
@@ -113,9 +113,7 @@ def replica_power_loss(lab, systems):
 
 @contextlib.contextmanager
 def partition(lab, systems):
-    for system in systems:
-        for other in system.replica, system.voter:
-            lab("cut", system.primary, other)
+    cut_at_once([(system.primary, other) for system in systems for other in (system.replica, system.voter)])
     yield
     lab("heal")
 

@@ -132,6 +132,11 @@ def is_on(host):
     return _lab.is_on(host)
 
 
+def cut_at_once(pairs):
+    """Cut all the pairs of hosts in one step. Between two, a primary could rightly drop its replica."""
+    _lab.drop([*pairs, *(pair[::-1] for pair in pairs)])
+
+
 def _in_proc(host):
     """Return the directory of the host's init process in /proc, which can be read even if that is frozen."""
     for group in _lab.cgroups(host)[:1]:
@@ -338,9 +343,8 @@ class Site:
 
     def isolate(self, host):
         """Cut `host` off from the other hosts, but not from the clients."""
-        for other in HOSTS:
-            if other != host:
-                self.lab.switch("cut", host, other)
+        self.lab.log(f"    {time.strftime('%T')} isolate {host}")
+        cut_at_once([(host, other) for other in HOSTS if other != host])
 
     def block(self, host):
         """Drop what other databases send to `host`. raftctl's own traffic passes."""

@@ -10,7 +10,7 @@ import time
 from harness.hosts import HOSTS, expect, load_lab
 
 from steps.replication.common_steps import OBSERVE_S, no_interruption, recover, roles
-from steps.replication.postgres_steps import AS_POSTGRES, BIN, CONF, DATA, await_problem, sql
+from steps.replication.postgres_steps import AS_POSTGRES, BIN, DATA, await_problem, sql
 from steps.replication.site import holders, installs
 
 WITNESS = HOSTS[2]
@@ -98,8 +98,10 @@ def bulk_load(site):
     expect(rows == str(200 * 1024), f"the new primary has {rows} rows")
 
 
+@installs
 def full_replica(site):
     """A replica with a full disk does not hold up the primary, and returns once it has room."""
+    site.install()  # after other steps, recycled WAL files and pending deletions would leave it room
     primary, replica = roles(site)
     site.run(replica, "fallocate -l $(df -B1 --output=avail /var | sed 1d) /var/filler")
     with _stall(site, "the replica's disk is full"):
@@ -110,18 +112,17 @@ def full_replica(site):
     site.run(replica, "rm /var/filler")
     recover(site)
     _fail_over(site)
-    site.run(site.primary, sql("drop table filler_30"))
 
 
 def cloned_replica(site):
     """A clone acknowledges in the replica's name. That must not make the replica fit for a failover."""
     primary, replica = roles(site)
     source = site.run(replica, sql("show primary_conninfo")).replace("'", "''")
-    settings = f"port = 5499\nhba_file = '{CONF}/pg_hba.conf'\nprimary_conninfo = '{source}'"
+    settings = f"port = 5499\nprimary_conninfo = '{source}'"
     site.run(
         primary,
         f"cd / && {AS_POSTGRES} sh -c 'pg_basebackup -c fast -D {_CLONE} && cd {_CLONE} && "
-        "touch standby.signal postgresql.conf'",
+        "touch standby.signal postgresql.conf && echo local all postgres peer > pg_hba.conf'",
     )
     site.run(primary, f"echo {shlex.quote(settings)} > {_CLONE}/postgresql.auto.conf")
     with _stall(site, "a clone connects"):
