@@ -286,6 +286,8 @@ FINDING_CODES = {
     FindingKind.UNUSABLE: "database_unusable",
     FindingKind.UNHEARD: "database_unusable",
     FindingKind.CONF_ERRORS: "database_unusable",
+    FindingKind.USERS: "database_unusable",
+    FindingKind.COMMANDS: "database_unusable",
 }
 
 

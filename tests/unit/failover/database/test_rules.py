@@ -226,7 +226,8 @@ MARKED = PRIMARY._replace(stalled=("h3",))
         (SYNCHRONOUS._replace(chosen="h3", chosen_history="b"), "h3", "b 1", None),
         (lose_sight(SYNCHRONOUS), "h2", "b 400", UnfitReason.UNWATCHED),
         (MARKED, "h2", "b 200", None),
-        (MARKED, "h3", "b 400", UnfitReason.STALLED),
+        (MARKED, "h3", "b 399", UnfitReason.STALLED),
+        (MARKED, "h3", "b 400", None),
         (MARKED._replace(is_final=True), "h3", "b 400", None),
     ],
 )
