@@ -115,7 +115,9 @@ def replica_power_loss(lab, systems):
 def partition(lab, systems):
     cut_at_once([(system.primary, other) for system in systems for other in (system.replica, system.voter)])
     yield
-    lab("heal")
+    # Otherwise the former primary of Patroni 3.0.2 can take the lock back, and the two then diverge.
+    with _power_loss(lab, [system.primary for system in systems]):
+        lab("heal")
 
 
 @contextlib.contextmanager
