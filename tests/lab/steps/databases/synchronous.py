@@ -22,7 +22,7 @@ from steps.replication.postgres_steps import AS_POSTGRES, sql
 from steps.replication.site import cut_at_once, session
 
 _OURS, _REFERENCE = "raftctl-postgres", "by-hand"
-_ROUNDS = 9
+_ROUNDS = 15
 _ROUND_S = 2
 _BROKEN_S = 8
 _DELAY_MS = 100
