@@ -189,6 +189,22 @@ def is_unfit(row: MemberRow) -> bool:
     return bool(row.database and row.database.unfit)
 
 
+def why_no_reads(database: DatabaseRow | None, *, is_serving: bool) -> str:
+    """Return why clients and jobs must not use a database as a replica, or "".
+
+    A replica that has lost sight of its primary still counts as fit, but could be any age.
+    """
+    if database is None:
+        return "this host has no replicated database"
+    if database.role is DatabaseRole.PRIMARY:
+        return "the database is the primary"
+    if database.unfit:
+        return f"the database {database.unfit.describe()}"
+    if database.activity is DatabaseActivity.SAVING:
+        return "the database is saving its data"
+    return "" if is_serving else "no primary is known"
+
+
 def is_blocked(members: Sequence[MemberRow]) -> bool:
     """Return True if no host is eligible, and no database that is heard from may be promoted."""
     servers = [row for row in members if row.database]

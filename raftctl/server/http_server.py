@@ -1,4 +1,4 @@
-"""A node's HTTP server: `/`, `/leader`, `/live`, `/ready`, `/status` and `/metrics`.
+"""A node's HTTP server: `/`, `/leader`, `/replica`, `/live`, `/ready`, `/status` and `/metrics`.
 
 It serves one request per connection, and closes the oldest connection when there are more than
 `MAX_CONNECTIONS`. Every page responds within `TIMEOUT_S` even if the event loop hangs, because load balancers
@@ -22,7 +22,7 @@ from raftctl.kv.jobs import JOB_PREFIX
 from raftctl.net import sockets as listening_sockets
 from raftctl.net.acceptor import Servers, format_client, is_readable, lingering_close
 from raftctl.net.log_limit import LogLimiter
-from raftctl.observe import metrics
+from raftctl.observe import databases, metrics
 from raftctl.observe import page as overview_page
 from raftctl.observe.history import History
 from raftctl.observe.page import STYLE_HASH
@@ -247,6 +247,17 @@ class Pages:
             return text_page(UNAVAILABLE, "LEADER, but its resources are still starting")
         return text_page(OK if state == node_states.LEADER else UNAVAILABLE, state)
 
+    def _replica(self) -> Page:
+        """Return 200 if this host's database is a fit replica of a primary that serves."""
+        self._handle.ping_loop(TIMEOUT_S)
+        latest = self._handle.latest
+        status = latest.replication
+        own = (each for each in (status.servers if status else ()) if each.instance == self._handle.instance)
+        row = next((databases.to_row(each, 0.0, with_output=False) for each in own), None)
+        why = databases.why_no_reads(row, is_serving=bool(status and status.is_serving))
+        why = "STOPPING" if self._handlers.stopping or latest.stopping else why
+        return text_page(UNAVAILABLE if why else OK, why or "REPLICA")
+
     def _live(self) -> Page:
         """Return 200 if the event loop responds in time."""
         self._handle.ping_loop(TIMEOUT_S)
@@ -290,6 +301,7 @@ class Pages:
 _PAGES: dict[str, Callable[[Pages], Page]] = {
     "/": Pages._overview,
     "/leader": Pages._leader,
+    "/replica": Pages._replica,
     "/live": Pages._live,
     "/ready": Pages._ready,
     "/status": Pages._status_json,

@@ -13,14 +13,17 @@ from raftctl.cli.jobs import caller, once
 from raftctl.cli.jobs.common import decode, encode
 from raftctl.cli.main import main
 from raftctl.client import CompareFailed, Item, KeySnapshot, Unavailable
+from raftctl.failover.database.rules import DatabaseRole, UnfitReason
 from raftctl.failover.units.status import UnitStatus
 from raftctl.kv.jobs import JOB_PREFIX, Claim, JobRecord, Run
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, ProblemReport
 from raftctl.observe.report import (
+    DatabaseRow,
     FailureSummary,
     MemberReport,
     MemberRow,
+    ReplicationSummary,
     ResourceSummary,
     StateReply,
     StatusReply,
@@ -56,6 +59,7 @@ class MemoryCluster:
         self.failures = ()
         self.units = self.down = ()
         self.node_pid = 0
+        self.database = self.other_database = None
         self.events = []  # (seconds after START, function), in order
         self.faults = []  # each replaces one `put`, and gets a function that performs it
         self.puts = []
@@ -92,7 +96,11 @@ class MemoryCluster:
         state = StateReply("LEADER" if self.leads else "CANDIDATE", pid=self.node_pid)
         resources = ResourceSummary(failures=self.failures, units=self.units, down=self.down)
         own = MemberRow(state.address, report=MemberReport(state.state, 1, 1, 1, state_ms=2000))
-        return StatusReply(state, members=(own,), problems=problems, resources=resources)
+        members = own._replace(database=self.database), MemberRow("h2", database=self.other_database)
+        replication = ReplicationSummary(serving=True)
+        return StatusReply(
+            state, members=members, problems=problems, resources=resources, replication=replication
+        )
 
     def poll(self, key, *, prefix=False, since=None, wait_s=0.0, until_leader=False):
         if self.is_down:
@@ -363,6 +371,40 @@ def test_bad_arguments_get_one_line_and_consume_nothing(
     (tmp_path / "script").chmod(0o700)
     monkeypatch.chdir(tmp_path)
     assert (main(["once", *arguments.split()]), error_lines(capfd), cluster.puts) == (status, 1, [])
+
+
+# --- on a replica
+
+PRIMARY = DatabaseRow(DatabaseRole.PRIMARY)
+FIT = DatabaseRow(DatabaseRole.REPLICA)
+LAGGING = FIT._replace(unfit=UnfitReason.LAGGING)
+
+
+@pytest.mark.parametrize(
+    "own, other, starts",
+    [(FIT, PRIMARY, 1), (PRIMARY, FIT, 0), (PRIMARY, LAGGING, 1), (LAGGING, PRIMARY, 0), (None, PRIMARY, 0)],
+)
+def test_a_fit_replica_runs_the_job_and_the_leader_only_if_there_is_none(cluster, own, other, starts):
+    cluster.database, cluster.other_database, cluster.leads = own, other, own is PRIMARY
+    cluster.events = [(3, cluster.claim_elsewhere)]
+    assert (cluster.once("--on", "replica"), cluster.once("--on", "replica"), cluster.starts) == (
+        0,
+        0,
+        starts,
+    )
+
+
+def test_the_leader_runs_the_job_if_the_replica_fails_before_its_claim(cluster):
+    cluster.database, cluster.other_database = PRIMARY, FIT
+    cluster.events = [(3, lambda: setattr(cluster, "other_database", None))]
+    assert (cluster.once("--on", "replica"), cluster.starts) == (0, 1)
+    assert round(cluster.record.run.started - START) == 3
+
+
+def test_a_replica_without_the_cron_line_is_reported(cluster, capfd):
+    cluster.database, cluster.other_database = PRIMARY, FIT
+    assert (cluster.once("--on", "replica"), cluster.starts) == (TIMED_OUT, 0)
+    assert "run the same command on each server" in capfd.readouterr().err
 
 
 # --- jobs that need the resources
