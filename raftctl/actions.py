@@ -293,6 +293,10 @@ class ClearRequest(NamedTuple):
     member: Optional[str] = None
 
 
+class RebuildRequest(NamedTuple):
+    member: Optional[str] = None
+
+
 class PauseReply(NamedTuple):
     paused: bool
     changed: bool
@@ -391,6 +395,7 @@ FENCE_TEST = ApiAction("fencetest", Empty, FenceTestReply, Trait.AUDITED)
 DRAIN = ApiAction("drain", DrainRequest, DrainReply, Trait.AUDITED, max_timeout_ms=MAX_SWITCHOVER_MS)
 UNDRAIN = ApiAction("undrain", UndrainRequest, UndrainReply, Trait.AUDITED)
 CLEAR = ApiAction("clear", ClearRequest, Empty, Trait.AUDITED)
+REBUILD = ApiAction("rebuild", RebuildRequest, Empty, Trait.AUDITED)
 PAUSE = ApiAction("pause", Empty, PauseReply, Trait.AUDITED)
 RESUME = ApiAction("resume", Empty, PauseReply, Trait.AUDITED)
 

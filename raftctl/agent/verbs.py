@@ -45,6 +45,7 @@ class DatabaseAgent(abc.ABC):
             bool(read("RAFTCTL_PLANNED")),
             is_extended=bool(read("RAFTCTL_PROTOCOL")),
             replicas=tuple(read("RAFTCTL_REPLICAS", "").split()),
+            is_rebuild=bool(read("RAFTCTL_REBUILD")),
         )
         if verb == "save":
             return self.save(read("RAFTCTL_SOURCE", ""), is_kept=bool(read("RAFTCTL_KEPT")))

@@ -85,6 +85,7 @@ def to_row(server: ServerDatabase, unix_time: float, *, with_output: bool) -> Da
         agent=report.agent,
         findings=report.findings,
         synchronous=server.is_synced,
+        is_rebuilding=report.is_rebuilding,
         waits_for=len(report.sync.waits) if position.role is DatabaseRole.PRIMARY else 0,
     )
 
@@ -200,8 +201,8 @@ def why_no_reads(database: DatabaseRow | None, *, is_serving: bool) -> str:
         return "the database is the primary"
     if database.unfit:
         return f"the database {database.unfit.describe()}"
-    if database.activity is DatabaseActivity.SAVING:
-        return "the database is saving its data"
+    if database.activity is DatabaseActivity.SAVING or database.is_rebuilding:
+        return "the database is about to be replaced"
     return "" if is_serving else "no primary is known"
 
 
@@ -229,14 +230,21 @@ def find_problems(
             continue
         effect = "; no other host could take over" if is_alone and database.unfit else ""
         if database.error and VerbError.decode(database.error).verb not in covered:
-            yield Problem(ProblemCode.DATABASE_FAILED, name, detail=database.error + effect)
+            is_follow = VerbError.decode(database.error).verb == Verb.FOLLOW.value
+            rebuild = _offer_rebuild(name, database, summary) if is_follow else ""
+            yield Problem(ProblemCode.DATABASE_FAILED, name, detail=database.error + effect, command=rebuild)
         elif (database.activity_ms or 0) >= _COPY_MS:
             yield Problem(ProblemCode.DATABASE_COPYING, name, detail=_describe_activity(database) + effect)
         elif database.unfit not in (None, UnfitReason.NO_PRIMARY) and not is_stuck:
-            step = _find_step(name, database, summary)
+            step = _find_step(name, database, summary) + _offer_rebuild(name, database, summary)
             yield Problem(ProblemCode.DATABASE_UNFIT, name, detail=_explain(database) + effect, command=step)
         if database.saved:
             yield Problem(ProblemCode.DATABASE_SAVED, name, names=database.saved)
+
+
+def _offer_rebuild(name: str, database: DatabaseRow, summary: ReplicationSummary) -> str:
+    is_possible = summary.serving and database.agent is AgentKind.BUILTIN and not database.is_rebuilding
+    return f"; if its data is damaged, run: raftctl rebuild {shlex.quote(name)}" if is_possible else ""
 
 
 def _find_step(name: str, database: DatabaseRow, summary: ReplicationSummary) -> str:

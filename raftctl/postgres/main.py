@@ -40,7 +40,8 @@ class PostgresAgent(DatabaseAgent):
         return standby.save(self._waits.has_always_waited if is_kept else lambda: False)
 
     def follow(self, source: str, call: AgentCall, *, may_discard: bool) -> None:
-        PgStandby(self._server, self._unit, source, "".join(call.replicas)).follow(may_discard=may_discard)
+        standby = PgStandby(self._server, self._unit, source, "".join(call.replicas))
+        standby.follow(may_discard=may_discard, is_rebuild=call.is_rebuild)
 
     def start_inspection(self) -> None:
         self._inspector = Inspector(self._server)

@@ -108,9 +108,9 @@ class PgStandby:
             _say(f"cannot tell which writes the primary lacks: {error}")
             return False
 
-    def follow(self, *, may_discard: bool) -> None:
+    def follow(self, *, may_discard: bool, is_rebuild: bool = False) -> None:
         server = self._server
-        if not server.has_data:
+        if not server.has_data or (is_rebuild and may_discard):
             return self._copy()
         self._directory.tidy()
         self._unit.order("start")  # `save` does not wait for that

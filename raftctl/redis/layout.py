@@ -74,6 +74,11 @@ def read_site() -> RedisSite | None:
     return None
 
 
+def find_log(site: RedisSite) -> str:
+    """Return the directory of the append-only files as the drop-in has it, or ""."""
+    return "".join(re.findall(r"(?m)^ExecStartPre=.* (/\S+)$", read_text(site.drop_in))[:1])
+
+
 def is_released() -> bool:
     return not _read_drop_ins()
 

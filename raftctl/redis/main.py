@@ -60,7 +60,10 @@ class RedisAgent(DatabaseAgent):
         )
 
     def follow(self, source: str, call: AgentCall, *, may_discard: bool) -> None:
-        self._server.follow(source, call.promotion)
+        is_rebuild = call.is_rebuild and may_discard
+        if is_rebuild:
+            self._server.revive(layout.find_log(self._server.site))
+        self._server.follow(source, call.promotion, is_rebuild=is_rebuild)
 
     def save(self, source: str, *, is_kept: bool) -> str:
         server = self._server

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import glob
 import os
+import shutil
 import signal
 import sys
 import time
@@ -31,6 +32,7 @@ PLANNED_S = 10.0
 UNPLANNED_S = 0.4
 # A snapshot or a restart takes as long as the data needs.
 LONG_S = 86400.0
+START_S = 5.0
 _FLUSH_S = 2.0
 _LOGIN_AFTER_S = 1.0
 _INCLUDE_DEPTH = 4
@@ -298,7 +300,30 @@ class RedisServer:
             print(f"the writes have ended, but may not be on the disk: {error}", file=sys.stderr, flush=True)
             return ""
 
-    def follow(self, source: str, promotion: str) -> None:
+    def revive(self, log: str) -> None:
+        """If the server does not start, as with a damaged `log`, move that aside. systemd keeps trying."""
+        if not self._await_start() and os.path.isdir(log):
+            shutil.rmtree(f"{log}.broken", ignore_errors=True)
+            os.rename(log, f"{log}.broken")
+            if not self._await_start():
+                os.rename(f"{log}.broken", log)
+                raise RaftctlError(f"{self.site.title} is not running; run: systemctl start {self.site.unit}")
+            shutil.rmtree(f"{log}.broken")
+
+    def _await_start(self) -> bool:
+        """Return True once the server has loaded its data, or False if it is absent for `START_S`."""
+        end_s = time.monotonic() + START_S
+        while time.monotonic() < end_s:
+            try:
+                while self.read_info(LONG_S)["loading"] != "0":
+                    time.sleep(0.1)
+            except (FileNotFoundError, ConnectionError):
+                time.sleep(0.1)
+            else:
+                return True
+        return False
+
+    def follow(self, source: str, promotion: str, *, is_rebuild: bool = False) -> None:
         self.poll()  # which finds the password in effect
         settings = self.read_settings("port", "masterauth")
         token = rules.make_token(promotion, self.password)
@@ -307,7 +332,8 @@ class RedisServer:
         # Without the user, this host's former replicas cannot copy the new primary through it.
         self.ask("ACL", "DELUSER", USER)
         self.ask("CONFIG", "SET", "masteruser", USER, "masterauth", token)
-        self.ask("REPLICAOF", source, settings["port"])
+        # A history of its own forces a full copy. Redis runs the two together, so no client can write.
+        self.ask_all(*[("REPLICAOF", "NO", "ONE")] * is_rebuild, ("REPLICAOF", source, settings["port"]))
         started_s = time.monotonic()
         shown = ""
         while state := rules.describe_copy(info := self.read_info(LONG_S)):

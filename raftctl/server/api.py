@@ -178,6 +178,7 @@ class CommandHandlers:
                 _route(actions.DRAIN, draining.drain),
                 _route(actions.UNDRAIN, draining.undrain),
                 _route(actions.CLEAR, draining.clear),
+                _route(actions.REBUILD, draining.rebuild),
                 _route(actions.PAUSE, pausing.pause),
                 _route(actions.RESUME, pausing.resume),
             )

@@ -35,6 +35,7 @@ from raftctl.cluster.store.requests import NodeResponse
 from raftctl.failover.causes import Reason
 from raftctl.failover.database.findings import find_loss
 from raftctl.failover.database.rules import (
+    AgentKind,
     DatabaseRole,
     DataPosition,
     ReplicationStatus,
@@ -101,6 +102,7 @@ class Promotions:
         self._lag = LagMeter(store, self.exchange)
         self._promotion_record = 0  # the takeover record that follows this process's last nomination
         self._urgent_until = LONG_AGO
+        self._rebuild = 0
         self.status: ReplicationStatus | None = None
 
     @property
@@ -164,6 +166,23 @@ class Promotions:
         """Why the local database must not be promoted, if so."""
         unfit = self.fitness.unfit
         return refuse_unfit(self._core.name(self._own), unfit) if unfit else None
+
+    def request_rebuild(self, now: Instant) -> Refusal | None:
+        """Have the local replica copy the primary afresh, or return why it cannot."""
+        name = self._core.name(self._own)
+        context = self.fitness.context
+        if not (self.has_database and self.status):
+            return Refusal(RefusalReason.NO_DATABASE, name)
+        objections = {
+            "is the primary; to move that first, run: raftctl transfer": context.is_holding,
+            "has a custom agent": self.fitness.report.agent is not AgentKind.BUILTIN,
+            "follows nobody in a pause": context.is_paused,
+            "has no primary to copy": not self.status.view.source,
+        }
+        if why := next((text for text, holds in objections.items() if holds), ""):
+            return Refusal(RefusalReason.NO_REBUILD, name, why)
+        self._rebuild = max(self._rebuild + 1, now.boot // 1000)
+        return None
 
     # --- the leader's record
 
@@ -360,6 +379,7 @@ class Promotions:
                 self._own if primary.sync_limit else "",
                 committed.change if is_own else 0,
                 committed.awaited if is_own else (),
+                self._rebuild,
             ),
             is_serving,
             tuple(self._describe(each, frames[each], is_serving=is_serving) for each in sorted(frames)),

@@ -31,6 +31,7 @@ class AgentCall(NamedTuple):
     site: AgentSite = AgentSite()
     is_extended: bool = False
     replicas: tuple[str, ...] = ()
+    is_rebuild: bool = False
 
 
 class AgentAnswer(NamedTuple):

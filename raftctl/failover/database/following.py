@@ -32,6 +32,8 @@ class LocalData(NamedTuple):
     """The promotion that has every write, so that `save` made no copy. Any other needs a new `save`."""
     is_only_ahead: bool = False
     """`is_diverged` only because `save` was due, so all its writes were made under `follows`."""
+    is_rebuilding: bool = False
+    """An operator has asked for a fresh copy, and no `follow` has made one yet."""
 
     def after_emergency(self) -> LocalData:
         return LocalData(self.follows, is_diverged=True, was_emergency_primary=True, copies=self.copies)
@@ -42,6 +44,7 @@ class FollowStep(enum.Enum):
     SAVE = enum.auto()  # the primary may lack some of the local writes
     FOLLOW = enum.auto()  # the primary has them all, and `follow` must not discard anything
     REPLACE = enum.auto()  # `follow` may discard the data, which is saved or empty
+    REBUILD = enum.auto()  # `follow` may discard the data, but only for this promotion, which has it all
 
 
 def choose_step(
@@ -53,7 +56,7 @@ def choose_step(
     database has had time to show the effect of that `follow`, or of a new history.
     """
     is_down = position.role is DatabaseRole.DOWN
-    if is_down and not data.is_copying:
+    if is_down and not (data.is_copying or data.is_rebuilding):
         return FollowStep.NOTHING  # an operator may have stopped the database, and `follow` would start it
     may_discard = (
         position.history == rules.EMPTY
@@ -62,13 +65,15 @@ def choose_step(
         or (position.is_known and position == data.saved_at)
     )
     must_save = not may_discard and (data.is_diverged or rules.must_save(primary, position, data.follows))
-    if data.follows == primary.promotion and not (data.is_diverged or data.is_copying):
+    if data.follows == primary.promotion and not (data.is_diverged or data.is_copying or data.is_rebuilding):
         if is_attached and rules.count_reached(primary, position):
             return FollowStep.NOTHING
         if (is_attached or must_save) and not may_repeat:
             return FollowStep.NOTHING
     if must_save:
         return FollowStep.SAVE
+    if data.is_rebuilding and not may_discard:
+        return FollowStep.REBUILD
     return FollowStep.REPLACE if may_discard else FollowStep.FOLLOW
 
 
@@ -89,8 +94,9 @@ def prepare_step(data: LocalData, step: FollowStep, promotion: str) -> LocalData
     if step is FollowStep.SAVE:
         is_only_ahead = data.is_only_ahead or not data.is_diverged
         return data._replace(is_diverged=True, is_copying=True, is_only_ahead=is_only_ahead)
-    if step is FollowStep.REPLACE and data.needless_for == promotion:
-        return data._replace(is_copying=True)  # it counts as diverged until `follow` has succeeded
+    if step is FollowStep.REBUILD or (step is FollowStep.REPLACE and data.needless_for == promotion):
+        # Data that has diverged counts as such until `follow` has succeeded.
+        return data._replace(needless_for=promotion, is_copying=True)
     if step is FollowStep.REPLACE:
         return data._replace(follows="", is_diverged=False, saved_for=promotion, is_copying=True)
     return data._replace(follows=promotion, saved_for="", is_copying=True)

@@ -182,6 +182,7 @@ class DatabaseReport(NamedTuple):
     sync: SyncState = SyncState()
     confirmed: int = 0
     """The `PrimaryRecord.change` for which `sync` has succeeded. `position` was taken after that."""
+    is_rebuilding: bool = False
 
 
 class ReplicationView(NamedTuple):
@@ -201,6 +202,8 @@ class ReplicationView(NamedTuple):
     change: int = 0
     awaited: tuple[str, ...] = ()
     """As in the last *committed* record, if that is this host's nomination. `primary` may be uncommitted."""
+    rebuild: int = 0
+    """When this grows, an operator has asked for a fresh copy of the primary."""
 
 
 class UnfitReason(enum.Enum):

@@ -75,6 +75,7 @@ class VerbRun(NamedTuple):
     replicas: tuple[str, ...] = ()  # `sync`: whom to wait for; `follow`: the name of this one, if any
     change: int = 0
     is_kept: bool = False  # `save`: the primary has every commit that this database has confirmed
+    is_rebuild: bool = False  # `follow` must make a fresh copy
 
 
 class VerbControl(enum.Enum):
@@ -192,6 +193,7 @@ class VerbScheduler:
             was_emergency_primary=data.was_emergency_primary,
             error=self._write_error or self._error or self._poll_error,
             saved=data.copies,
+            is_rebuilding=data.is_rebuilding,
         )
 
     @property
@@ -233,6 +235,11 @@ class VerbScheduler:
         self._view = view
         if (view.source, view.primary.promotion) != (before.source, before.primary.promotion):
             self._poll_at_ns = self._retry_at_ns = self._failures = 0
+        if view.rebuild > before.rebuild and self.data and self.phase is DatabasePhase.STANDBY:
+            self.data = self.data._replace(is_rebuilding=True)
+            self._retry_at_ns = self._failures = 0
+            self._error = ""
+            self.has_news = True
         if view.name != before.name:
             self._followed = _Attachment()  # the agent may have changed the name during a pause
         if view.change != before.change:
@@ -343,9 +350,11 @@ class VerbScheduler:
         elif run.verb is Verb.SAVE:
             copies = tuple(dict.fromkeys((*data.copies, line)))[-_COPY_LIMIT:]
             saved_at = self._report.position
-            self.data = LocalData(saved_for=run.promotion, saved_at=saved_at, is_copying=True, copies=copies)
+            saved = LocalData(saved_for=run.promotion, saved_at=saved_at, is_copying=True, copies=copies)
+            self.data = saved._replace(is_rebuilding=data.is_rebuilding)
         else:
-            self.data = finish_step(data, run.promotion)
+            is_rebuilding = data.is_rebuilding and not run.is_rebuild
+            self.data = finish_step(data, run.promotion)._replace(is_rebuilding=is_rebuilding)
             self._followed = _Attachment(run.promotion, run.source, self.pid, run.replicas)
             self._failures = 0
             self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS
@@ -453,6 +462,7 @@ class VerbScheduler:
             return VerbControl.PROCEED if may_run else None
         # The same host may be promoted again with less data, which `follow` would then copy.
         is_outdated = run.verb is Verb.FOLLOW and self._view.primary.promotion not in ("", run.promotion)
+        is_outdated = is_outdated or (run.verb is Verb.FOLLOW and self.report.is_rebuilding > run.is_rebuild)
         must_end = is_switching or is_outdated or self.mode in (AgentMode.SUSPENDED, AgentMode.EMERGENCY)
         return VerbControl.TERMINATE if must_end else None
 
@@ -503,7 +513,10 @@ class VerbScheduler:
         if step is FollowStep.SAVE:
             is_kept = self.data.is_only_ahead and data.follows in primary.kept
             return VerbRun(Verb.SAVE, primary.promotion, source, is_kept=is_kept)
-        return VerbRun(Verb.FOLLOW, primary.promotion, source, step is FollowStep.REPLACE, replicas=names)
+        may_discard = step is not FollowStep.FOLLOW
+        return VerbRun(
+            Verb.FOLLOW, primary.promotion, source, may_discard, replicas=names, is_rebuild=data.is_rebuilding
+        )
 
     def _begin(self, now: Now, run: VerbRun) -> None:
         self.running = run

@@ -63,6 +63,7 @@ def prepare_verb(
         "RAFTCTL_PLANNED": "1" if run.is_planned else "",
         "RAFTCTL_PROTOCOL": PROTOCOL,
         "RAFTCTL_REPLICAS": " ".join(run.replicas),
+        **({"RAFTCTL_REBUILD": "1"} if run.is_rebuild else {}),  # only for a built-in agent
         "RAFTCTL_KEPT": "1" if run.is_kept else "",
     }
     arguments = [run.verb.value, parse(run.source).host] if run.verb is Verb.FOLLOW else [run.verb.value]
