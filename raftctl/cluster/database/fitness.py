@@ -82,7 +82,7 @@ def refuse_unfit(name: str, unfit: UnfitReason) -> Refusal:
 
 
 class FitnessJudge:
-    """Computes a `Fitness`. It remembers only when the local database last made progress."""
+    """Computes a `Fitness`. It remembers only the last progress of the database, and the last handover."""
 
     def __init__(
         self,
@@ -101,6 +101,8 @@ class FitnessJudge:
         self._exchange = exchange
         self._listed = listed
         self._has_database = has_database
+        self._is_led = False
+        self._handed_over_at = 0  # the end of the log when the primary ceased to lead
         self._progress: object = None
         self._progressed_at = LONG_AGO
 
@@ -109,13 +111,22 @@ class FitnessJudge:
         reports = {self._own: report} if self._has_database else {}
         reports.update({instance: frame.report for instance, frame in self._exchange.heard.items()})
         primary = self._complete_record(context, reports)
+        may_switch_over = self._may_switch_over(context)
         if not self._has_database or context.is_holding:
             return Fitness(context, primary, report, reports)
         is_catching_up = self._is_catching_up(now, primary, report.position)
         unfit = self._why_unfit(primary, report.position, is_catching_up=is_catching_up)
-        if unfit in (UnfitReason.NOT_SYNCED, UnfitReason.STALLED) and is_led_by_holder(self._core, context):
+        if unfit in (UnfitReason.NOT_SYNCED, UnfitReason.STALLED) and may_switch_over:
             unfit = None  # a switchover has its own proof
         return Fitness(context, primary, report, reports, unfit, is_catching_up)
+
+    def _may_switch_over(self, context: PromotionContext) -> bool:
+        """Return True while the primary leads, or its final position may be in the log, but unapplied."""
+        was_led = self._is_led
+        self._is_led = is_led_by_holder(self._core, context)
+        if was_led and not self._is_led:
+            self._handed_over_at = self._core.last_index
+        return self._is_led or (self._store.applied < self._handed_over_at and not context.is_authoritative)
 
     def _own_report(self, now: Instant) -> DatabaseReport:
         exchange = self._exchange

@@ -71,6 +71,10 @@ class PrimaryStore:
         return self._applier().store.get(REPLICATION_KEY) is not None
 
     @property
+    def applied(self) -> int:
+        return self._applier().applied
+
+    @property
     def is_pending(self) -> bool:
         """Whether this leader's last write has yet to be applied. `current` already shows it."""
         term, index = self._proposed

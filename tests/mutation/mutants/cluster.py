@@ -2169,7 +2169,7 @@ MUTANTS = (
     Mutant(
         "untrusted_replica_is_always_eligible",
         "cluster/database/fitness.py",
-        "UnfitReason.STALLED) and is_led_by_holder(self._core, context):",
+        "UnfitReason.STALLED) and may_switch_over:",
         "UnfitReason.STALLED):",
         ("unit cluster/database/fitness",),
     ),
@@ -2179,5 +2179,20 @@ MUTANTS = (
         "must_stay or self._promotions.commits_wait_for(now, instance)",
         "must_stay",
         ("story database_replica_fails",),
+    ),
+    # --- P10: rebuilds
+    Mutant(
+        "rebuild_leaves_the_replica_synchronous",
+        "cluster/database/sync_set.py",
+        "frame is not None and frame.report.is_rebuilding",
+        "False",
+        ("unit cluster/database/sync_set",),
+    ),
+    Mutant(
+        "rebuild_of_the_primary",
+        "cluster/database/promotion.py",
+        '"is the primary; first run: raftctl transfer": context.is_holding',
+        '"is the primary": False',
+        ("unit cluster/database/promotion",),
     ),
 )

@@ -36,7 +36,9 @@ def judge(primary, frame=None, leader=None):
     exchange = PositionExchange(None)
     exchange.receive_report(NOW, report("replica old 5"))
     exchange.heard = {"b": frame} if frame else {}
-    judge = FitnessJudge("c", core, SimpleNamespace(current=primary), exchange, (), has_database=True)
+    judge = FitnessJudge(
+        "c", core, SimpleNamespace(current=primary, applied=10), exchange, (), has_database=True
+    )
     return judge.judge(NOW, PromotionContext(Record(10, 1, "b", 1, 0, done=False))).unfit
 
 
@@ -59,5 +61,22 @@ def test_p10_the_former_list_counts_only_if_the_nominated_host_has_stopped_unpro
     [({}, UnfitReason.NOT_SYNCED), ({"sync_limit": 0, "stalled": ("c",)}, UnfitReason.STALLED)],
 )
 def test_p10_an_untrusted_replica_is_eligible_only_while_the_primary_leads(fields, unfit):
-    primary = NOMINATED._replace(term=1, former=(), **fields)
+    samples = DataSample("old", 5), DataSample("old", 9)
+    primary = NOMINATED._replace(term=1, former=(), samples=samples, **fields)
     assert (judge(primary, leader="b"), judge(primary)) == (None, unfit)
+
+
+def test_p10_it_stays_eligible_until_it_has_applied_what_the_primary_left_in_the_log():
+    view = SimpleNamespace(leader="b")
+    core = SimpleNamespace(role=FOLLOWER, view=lambda: view, last_index=12)
+    store = SimpleNamespace(current=NOMINATED._replace(term=1, former=()), applied=10)
+    exchange = PositionExchange(None)
+    exchange.receive_report(NOW, report("replica old 5"))
+    judge = FitnessJudge("c", core, store, exchange, (), has_database=True)
+    context = PromotionContext(Record(10, 1, "b", 1, 0, done=False))
+    assert judge.judge(NOW, context).unfit is None
+    view.leader = None
+    assert judge.judge(NOW, context).unfit is None
+    assert judge.judge(NOW, context._replace(is_authoritative=True)).unfit is UnfitReason.NOT_SYNCED
+    store.applied, core.last_index = 12, 14
+    assert judge.judge(NOW, context).unfit is UnfitReason.NOT_SYNCED
