@@ -25,7 +25,7 @@ class DatabaseAgent(abc.ABC):
         """Run any verb but `save` and `follow`."""
 
     @abc.abstractmethod
-    def save(self, source: str, *, is_kept: bool) -> str:
+    def save(self, source: str, *, is_kept: bool, is_rebuild: bool = False) -> str:
         """`is_kept`: the primary on `source` has every commit that this database has confirmed."""
 
     @abc.abstractmethod
@@ -48,7 +48,9 @@ class DatabaseAgent(abc.ABC):
             is_rebuild=bool(read("RAFTCTL_REBUILD")),
         )
         if verb == "save":
-            return self.save(read("RAFTCTL_SOURCE", ""), is_kept=bool(read("RAFTCTL_KEPT")))
+            return self.save(
+                read("RAFTCTL_SOURCE", ""), is_kept=bool(read("RAFTCTL_KEPT")), is_rebuild=call.is_rebuild
+            )
         if verb == "follow":
             self.follow(host, call, may_discard=bool(read("RAFTCTL_DISCARD")))
             return ""

@@ -86,6 +86,7 @@ def to_row(server: ServerDatabase, unix_time: float, *, with_output: bool) -> Da
         findings=report.findings,
         synchronous=server.is_synced,
         is_rebuilding=report.is_rebuilding,
+        rebuilt_at=report.rebuilt_at or None,
         waits_for=len(report.sync.waits) if position.role is DatabaseRole.PRIMARY else 0,
     )
 
@@ -229,21 +230,20 @@ def find_problems(
         if DatabaseFinding(FindingKind.UNPREPARED) in database.findings:
             continue
         effect = "; no other host could take over" if is_alone and database.unfit else ""
+        rebuild = _offer_rebuild(name, database) if summary.serving and name != primary else ""
         if database.error and VerbError.decode(database.error).verb not in covered:
-            is_follow = VerbError.decode(database.error).verb == Verb.FOLLOW.value
-            rebuild = _offer_rebuild(name, database, summary) if is_follow else ""
             yield Problem(ProblemCode.DATABASE_FAILED, name, detail=database.error + effect, command=rebuild)
         elif (database.activity_ms or 0) >= _COPY_MS:
             yield Problem(ProblemCode.DATABASE_COPYING, name, detail=_describe_activity(database) + effect)
         elif database.unfit not in (None, UnfitReason.NO_PRIMARY) and not is_stuck:
-            step = _find_step(name, database, summary) + _offer_rebuild(name, database, summary)
+            step = _find_step(name, database, summary) + rebuild
             yield Problem(ProblemCode.DATABASE_UNFIT, name, detail=_explain(database) + effect, command=step)
         if database.saved:
             yield Problem(ProblemCode.DATABASE_SAVED, name, names=database.saved)
 
 
-def _offer_rebuild(name: str, database: DatabaseRow, summary: ReplicationSummary) -> str:
-    is_possible = summary.serving and database.agent is AgentKind.BUILTIN and not database.is_rebuilding
+def _offer_rebuild(name: str, database: DatabaseRow) -> str:
+    is_possible = database.agent is AgentKind.BUILTIN and not database.is_rebuilding
     return f"; if its data is damaged, run: raftctl rebuild {shlex.quote(name)}" if is_possible else ""
 
 

@@ -92,13 +92,23 @@ class PgDirectory:
         names = (name for name in os.listdir(self._data) if name not in _NOT_SAVED)
         return [f"{self._data}/{name}" for name in names if not rules.is_host_file(name)]
 
+    def _read_control(self) -> dict[str, str]:
+        """Return {} if the control file is damaged."""
+        with contextlib.suppress(RaftctlError):
+            control = self._server.read_control()
+            if not {"WARNING", "pg_controldata"} & control.keys():  # how its versions begin a warning
+                return control
+        return {}
+
     def _find_needed_wal(self) -> list[str]:
         """Return the WAL from the last checkpoint on, without the files that await their reuse."""
-        control = self._server.read_control()
+        wal = f"{self._data}/pg_wal"
+        control = self._read_control()
+        if not control:
+            return [f"{wal}/{name}" for name in _list(wal) if name != "archive_status"]
         size = int(control["Bytes per WAL segment"])
         redo = rules.parse_lsn(control["Latest checkpoint's REDO location"])
         first = 0 if os.path.exists(f"{self._data}/backup_label") else redo - redo % size
-        wal = f"{self._data}/pg_wal"
         needed = []
         for name in _list(wal):
             start = rules.segment_offset(name, size) if rules.is_segment(name) else -1
@@ -115,7 +125,7 @@ class PgDirectory:
                 os.mkdir(saving + name, 0o700)
             _copy(self._find_saved_files(), saving)
             _copy(self._find_needed_wal(), f"{saving}/pg_wal")
-            settings = {**_SAVED_SETTINGS, **self._server.read_limits()}
+            settings = {**_SAVED_SETTINGS, **(self._server.read_limits() if self._read_control() else {})}
             for name, text in {
                 "postgresql.conf": "".join(f"{key} = {value}\n" for key, value in settings.items()),
                 "pg_hba.conf": "local all postgres peer\n",

@@ -35,7 +35,7 @@ class PostgresAgent(DatabaseAgent):
         self._sync = SyncState(SyncMode.SYNCHRONOUS)
         self._poll = 0
 
-    def save(self, source: str, *, is_kept: bool) -> str:
+    def save(self, source: str, *, is_kept: bool, is_rebuild: bool = False) -> str:
         standby = PgStandby(self._server, self._unit, source)
         return standby.save(self._waits.has_always_waited if is_kept else lambda: False)
 

@@ -111,7 +111,7 @@ class PgStandby:
     def follow(self, *, may_discard: bool, is_rebuild: bool = False) -> None:
         server = self._server
         if not server.has_data or (is_rebuild and may_discard):
-            return self._copy()
+            return self._copy(is_rebuild=is_rebuild)
         self._directory.tidy()
         self._unit.order("start")  # `save` does not wait for that
         local = server.await_state(_START_S)
@@ -166,10 +166,12 @@ class PgStandby:
             self._directory.discard_new()
             raise
 
-    def _copy(self) -> None:
+    def _copy(self, *, is_rebuild: bool = False) -> None:
         self._fetch_copy()
         with self._unit.held():
             self._server.stop()
+            if is_rebuild:  # it has streamed past the copy, and may have those writes alone by now
+                self._read_source()
             self._directory.install(self._conninfo)
         self._unit.order("start")
 

@@ -61,12 +61,16 @@ class RedisAgent(DatabaseAgent):
 
     def follow(self, source: str, call: AgentCall, *, may_discard: bool) -> None:
         is_rebuild = call.is_rebuild and may_discard
-        if is_rebuild:
-            self._server.revive(layout.find_log(self._server.site))
+        damaged = self._server.revive() if is_rebuild else ""
         self._server.follow(source, call.promotion, is_rebuild=is_rebuild)
+        if damaged:
+            shutil.rmtree(damaged)
 
-    def save(self, source: str, *, is_kept: bool) -> str:
+    def save(self, source: str, *, is_kept: bool, is_rebuild: bool = False) -> str:
         server = self._server
+        with self._as_user():
+            if is_rebuild and (damaged := server.revive()):
+                return damaged
         partial = f"{COPIES}/redis.partial"
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(files.remove_file, partial)

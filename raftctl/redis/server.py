@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import glob
 import os
-import shutil
 import signal
 import sys
 import time
@@ -16,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from raftctl.agent.files import read_text, update
-from raftctl.redis import rules
+from raftctl.redis import layout, rules
 from raftctl.redis.connection import RedisConnection, ReplyError
 from raftctl.redis.layout import RedisSite
 from raftctl.redis.rules import USER, Info
@@ -300,15 +299,18 @@ class RedisServer:
             print(f"the writes have ended, but may not be on the disk: {error}", file=sys.stderr, flush=True)
             return ""
 
-    def revive(self, log: str) -> None:
-        """If the server does not start, as with a damaged `log`, move that aside. systemd keeps trying."""
-        if not self._await_start() and os.path.isdir(log):
-            shutil.rmtree(f"{log}.broken", ignore_errors=True)
-            os.rename(log, f"{log}.broken")
-            if not self._await_start():
-                os.rename(f"{log}.broken", log)
-                raise RaftctlError(f"{self.site.title} is not running; run: systemctl start {self.site.unit}")
-            shutil.rmtree(f"{log}.broken")
+    def revive(self) -> str:
+        """Move aside a log with which the server does not start, and return its new path; or return ""."""
+        log = layout.find_log(self.site)
+        if self._await_start() or not os.path.isdir(log):
+            return ""
+        aside = f"{log}.saved-{time.strftime('%Y%m%dT%H%M%S')}"
+        os.rename(log, aside)
+        sync_directory(os.path.dirname(log))
+        if not self._await_start():  # systemd restarts a server that has failed, but not a stopped one
+            os.rename(aside, log)
+            raise RaftctlError(f"{self.site.title} is not running; run: systemctl start {self.site.unit}")
+        return aside
 
     def _await_start(self) -> bool:
         """Return True once the server has loaded its data, or False if it is absent for `START_S`."""

@@ -10,15 +10,18 @@ from raftctl.actions import RebuildRequest, StatusRequest
 from raftctl.cli import output
 from raftctl.cli.commands import REPLY_S
 from raftctl.cli.waiting import poll
-from raftctl.failover.database.rules import DatabaseActivity, Verb, VerbError
+from raftctl.failover.database.rules import Verb, VerbError
 from raftctl.observe import databases
 from raftctl.observe.report import DatabaseRow, find_member
 from raftctl.util.errors import RaftctlError, TimedOut
 from raftctl.util.exit_status import DONE
 
-_NEWS_S = 3.0
-_COPYING = (Verb.SAVE.value, Verb.FOLLOW.value)
-_GOES_ON = "raftctl keeps trying; see: raftctl status"
+_NEWS_S = 5.0  # for the request to show in the status
+
+
+def _find_failure(database: DatabaseRow) -> str:
+    error = database.error or ""
+    return error if VerbError.decode(error).verb in (Verb.SAVE.value, Verb.FOLLOW.value) else ""
 
 
 def run(options: argparse.Namespace) -> int:
@@ -28,26 +31,36 @@ def run(options: argparse.Namespace) -> int:
 
     def read() -> DatabaseRow:
         row = find_member(daemon.call(actions.STATUS, StatusRequest(), REPLY_S).members, name)
+        # A host that reboots resumes its rebuild.
         return row.database if row and row.database else DatabaseRow(is_rebuilding=True)
+
+    def is_rebuilt(database: DatabaseRow) -> bool:
+        return database.rebuilt_at not in (None, before.rebuilt_at)
+
+    def has_begun(database: DatabaseRow) -> bool:
+        has_failed = _find_failure(database) not in ("", _find_failure(before))
+        return database.is_rebuilding or is_rebuilt(database) or has_failed
 
     def is_over(database: DatabaseRow) -> bool:
         nonlocal shown
-        if database.last_line and database.last_line != shown:
-            shown = database.last_line
-            output.report(f"{name}: {database.activity.value}: {shown}")
-        verb = VerbError.decode(database.error or "").verb
-        if database.is_rebuilding and database.activity is DatabaseActivity.NONE and verb in _COPYING:
-            raise RaftctlError(f"{name}: {database.error}", hint=_GOES_ON)
-        return not (database.is_rebuilding or database.unfit)
+        line = database.last_line or (database.unfit and f"the database {database.unfit.describe()}")
+        if line and line != shown:
+            output.report(f"{name}: {(shown := line)}")
+        return not (database.is_rebuilding or (is_rebuilt(database) and database.unfit))
 
     before = read()
     daemon.call(actions.REBUILD, RebuildRequest(name), REPLY_S)
-    # The news takes a moment to reach this node. A small copy may be over by then.
-    poll(read, lambda database: database.is_rebuilding, time.monotonic() + _NEWS_S)
+    poll(read, has_begun, time.monotonic() + _NEWS_S)
     after = poll(read, is_over, time.monotonic() + options.timeout)
     for path in (each for each in after.saved if each not in before.saved):
         output.report(f"{name}: writes that the primary may lack are saved in {path}")
+    if not (after.is_rebuilding or is_rebuilt(after)):
+        why = _find_failure(after) or "it has been promoted, or raftctl has restarted"
+        raise RaftctlError(f"the database on {name} is not rebuilt: {why}", hint="see: raftctl status")
     if after.is_rebuilding or after.unfit:
-        raise TimedOut(f"the database on {name} is not a fit replica yet", hint=_GOES_ON)
+        raise TimedOut(
+            f"the database on {name} is not a fit replica yet",
+            hint="the rebuild goes on; see: raftctl status",
+        )
     output.show(after, f"{name}: {databases.describe(after)}", as_json=options.json)
     return DONE

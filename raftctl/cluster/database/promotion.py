@@ -167,21 +167,21 @@ class Promotions:
         unfit = self.fitness.unfit
         return refuse_unfit(self._core.name(self._own), unfit) if unfit else None
 
-    def request_rebuild(self, now: Instant) -> Refusal | None:
+    def request_rebuild(self) -> Refusal | None:
         """Have the local replica copy the primary afresh, or return why it cannot."""
         name = self._core.name(self._own)
         context = self.fitness.context
-        if not (self.has_database and self.status):
+        if not (self.has_database and self.status and self.exchange.reported_at):
             return Refusal(RefusalReason.NO_DATABASE, name)
         objections = {
-            "is the primary; to move that first, run: raftctl transfer": context.is_holding,
+            "is the primary; first run: raftctl transfer": context.is_holding,
             "has a custom agent": self.fitness.report.agent is not AgentKind.BUILTIN,
-            "follows nobody in a pause": context.is_paused,
+            "cannot copy the primary during a pause": context.is_paused,
             "has no primary to copy": not self.status.view.source,
         }
         if why := next((text for text, holds in objections.items() if holds), ""):
             return Refusal(RefusalReason.NO_REBUILD, name, why)
-        self._rebuild = max(self._rebuild + 1, now.boot // 1000)
+        self._rebuild += 1
         return None
 
     # --- the leader's record

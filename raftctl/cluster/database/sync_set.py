@@ -45,6 +45,7 @@ class DropReason(enum.Enum):
     ASYNCHRONOUS = "replication is asynchronous"
     PAUSED = "the cluster is paused"
     STOPPING = "its host is shutting down"
+    REBUILDING = "an operator has asked for a rebuild"
     SURPLUS = "enough other replicas are synchronous"
     SILENT = "its host is silent"
     DOWN = "it does not answer"
@@ -54,7 +55,13 @@ class DropReason(enum.Enum):
     OVERRIDDEN = "something else has changed the setting"
 
 
-_PLANNED = (DropReason.ASYNCHRONOUS, DropReason.PAUSED, DropReason.STOPPING, DropReason.SURPLUS)
+_PLANNED = (
+    DropReason.ASYNCHRONOUS,
+    DropReason.PAUSED,
+    DropReason.STOPPING,
+    DropReason.REBUILDING,
+    DropReason.SURPLUS,
+)
 
 
 class _Since(NamedTuple):
@@ -193,6 +200,7 @@ class SyncSet:
             DropReason.PAUSED: fitness.context.is_paused,
             DropReason.STOPPING: self._core.is_stopping(instance)
             or not self._core.configuration.find(instance),
+            DropReason.REBUILDING: frame is not None and frame.report.is_rebuilding,
             DropReason.OVERRIDDEN: is_confirmed and instance not in fitness.report.sync.waits,
             DropReason.SILENT: self._silence.is_silent(now, instance),
             DropReason.DOWN: frame is None or frame.report.position.role is not DatabaseRole.REPLICA,

@@ -33,7 +33,7 @@ class LocalData(NamedTuple):
     is_only_ahead: bool = False
     """`is_diverged` only because `save` was due, so all its writes were made under `follows`."""
     is_rebuilding: bool = False
-    """An operator has asked for a fresh copy, and no `follow` has made one yet."""
+    """An operator has asked for a fresh copy, and that has neither succeeded nor failed yet."""
 
     def after_emergency(self) -> LocalData:
         return LocalData(self.follows, is_diverged=True, was_emergency_primary=True, copies=self.copies)

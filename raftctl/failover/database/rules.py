@@ -183,6 +183,8 @@ class DatabaseReport(NamedTuple):
     confirmed: int = 0
     """The `PrimaryRecord.change` for which `sync` has succeeded. `position` was taken after that."""
     is_rebuilding: bool = False
+    rebuilt_at: float = 0.0
+    """The Unix time at which a rebuild last succeeded. A restart forgets it."""
 
 
 class ReplicationView(NamedTuple):

@@ -7,6 +7,7 @@ The node decides who is promoted and whom to follow (`rules.py`). What must stay
 - `LocalData` is durable before `promote`, `save` or `follow` changes what it describes.
 - `follow` runs only if the primary has all local data, or that data is saved. It never outlasts the promotion
   for which that was decided.
+- A rebuild begins only once commits no longer wait for this replica, because its copy lacks the latest ones.
 - A primary that is none of the controller's or the operator's business is demoted, and counts as diverged.
 - `sync` runs only for a committed list, and a report claims it only with a position that was taken afterward.
 - Verbs do not overlap, except that a poll is abandoned if `promote`, `demote` or `sync` is due.
@@ -75,7 +76,7 @@ class VerbRun(NamedTuple):
     replicas: tuple[str, ...] = ()  # `sync`: whom to wait for; `follow`: the name of this one, if any
     change: int = 0
     is_kept: bool = False  # `save`: the primary has every commit that this database has confirmed
-    is_rebuild: bool = False  # `follow` must make a fresh copy
+    is_rebuild: bool = False  # `follow` must make a fresh copy, and the database may not start
 
 
 class VerbControl(enum.Enum):
@@ -345,6 +346,8 @@ class VerbScheduler:
         if failure:
             self._failures += 1
             self._retry_at_ns = now.ns + backoff_ns(self._failures)
+            if run.is_rebuild:  # or a sound replica without room for a copy would never follow again
+                self.data = data._replace(is_rebuilding=False)
         elif run.verb is Verb.SAVE and line == NOTHING_SAVED:
             self.data = data._replace(needless_for=run.promotion)
         elif run.verb is Verb.SAVE:
@@ -355,6 +358,8 @@ class VerbScheduler:
         else:
             is_rebuilding = data.is_rebuilding and not run.is_rebuild
             self.data = finish_step(data, run.promotion)._replace(is_rebuilding=is_rebuilding)
+            if run.is_rebuild:  # the copy has yet to answer
+                self._report = self._report._replace(position=DataPosition(), rebuilt_at=now.unix_time)
             self._followed = _Attachment(run.promotion, run.source, self.pid, run.replicas)
             self._failures = 0
             self._repeat_at_ns = now.ns + FOLLOW_AGAIN_NS
@@ -497,6 +502,8 @@ class VerbScheduler:
         primary = self._view.primary
         source = self._view.source
         self.data = data = data._replace(was_emergency_primary=False)  # another host serves
+        if data.is_rebuilding and self._view.name in primary.awaited:
+            return None
         names = (self._view.name,) if self._view.name else ()
         step = choose_step(
             primary,
@@ -512,7 +519,9 @@ class VerbScheduler:
             return None
         if step is FollowStep.SAVE:
             is_kept = self.data.is_only_ahead and data.follows in primary.kept
-            return VerbRun(Verb.SAVE, primary.promotion, source, is_kept=is_kept)
+            return VerbRun(
+                Verb.SAVE, primary.promotion, source, is_kept=is_kept, is_rebuild=data.is_rebuilding
+            )
         may_discard = step is not FollowStep.FOLLOW
         return VerbRun(
             Verb.FOLLOW, primary.promotion, source, may_discard, replicas=names, is_rebuild=data.is_rebuilding

@@ -13,6 +13,7 @@ from raftctl.failover.database.findings import DatabaseFinding
 from raftctl.failover.database.rules import (
     EMPTY,
     UNKNOWN,
+    AgentKind,
     DatabaseReport,
     DatabaseRole,
     DataPosition,
@@ -46,6 +47,7 @@ class Server:
         self.is_linked = True  # replication reaches it
         self.is_polled = True
         self.is_replaying = False
+        self.agent = AgentKind.OTHER
         self.findings: tuple[DatabaseFinding, ...] = ()
         self.has_failed = False
         self.culprit = "replication"  # the resource that has failed
@@ -148,6 +150,7 @@ class Server:
                 self._is_final,
                 self.follows,
                 self.was_emergency_primary,
+                agent=self.agent,
                 is_replaying=self.is_replaying,
                 findings=self.findings,
             )

@@ -95,6 +95,29 @@ def test_each_cause_is_one_problem(replica, codes):
     assert list(problems(PRIMARY, replica)) == codes
 
 
+@pytest.mark.parametrize(
+    "primary, replica, is_offered",
+    [
+        (PRIMARY, DOWN, True),
+        (PRIMARY, STALE, True),
+        (PRIMARY, DOWN._replace(error="follow: status 1"), True),
+        (PRIMARY, DOWN._replace(error="save: status 1"), True),
+        (PRIMARY, DOWN._replace(is_rebuilding=True), False),
+        (PRIMARY, DOWN._replace(agent=AgentKind.CUSTOM), False),
+        (PRIMARY._replace(error="sync: status 1"), FIT, False),
+        (DOWN, DOWN, False),
+    ],
+)
+def test_a_problem_names_rebuild_unless_that_would_be_refused(primary, replica, is_offered):
+    rows = (each._replace(agent=AgentKind(each.agent.value or "built-in")) for each in (primary, replica))
+    (problem,) = problems(*rows).values()
+    assert problem.hint.endswith("raftctl rebuild h2") if is_offered else "rebuild" not in problem.hint
+
+
+def test_no_reads_go_to_a_replica_that_is_being_rebuilt():
+    assert databases.why_no_reads(FIT._replace(is_rebuilding=True), is_serving=True)
+
+
 def test_a_problem_says_whether_another_host_could_take_over():
     text = "h2: the database is too far behind the primary (25 s)"
     assert problems(PRIMARY, STALE)["database_unfit"].problem == f"{text}; no other host could take over"

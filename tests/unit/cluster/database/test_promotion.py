@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from support.in_memory.database_servers import TAKEOVER_MS, Site, cut_link_at_demotion, running, stale_site
 
-from raftctl.failover.database.rules import EMPTY, UNKNOWN, DatabaseRole, UnfitReason
+from raftctl.failover.database.rules import EMPTY, UNKNOWN, AgentKind, DatabaseRole, UnfitReason
+from raftctl.util.refusals import RefusalReason
 
 
 def test_p10_a_failover_loses_less_than_max_lag_and_the_old_primary_saves_it():
@@ -178,3 +179,30 @@ def test_p10_there_is_no_first_primary_while_a_listed_host_is_not_a_member():
         node.replica.promotions._judge._listed += ("tcp://h:4",)
     site.run(TAKEOVER_MS)
     assert site.primaries == []
+
+
+def test_p10_only_a_built_in_replica_of_a_primary_that_serves_is_rebuilt():
+    site = running()
+    h1, h2 = site.servers
+
+    def ask(node):
+        refusal = node.replica.rebuild_database()
+        node.tick()
+        return refusal
+
+    assert "custom agent" in ask(h2.node).describe()
+    h1.agent = h2.agent = AgentKind.BUILTIN
+    site.run(1000)
+    assert "is the primary" in ask(h1.node).describe()
+    assert ask(site.nodes[2]).reason is RefusalReason.NO_DATABASE
+    assert ask(h2.node) is None
+    site.set_paused(is_on=True)
+    site.until(lambda: h2.node.published.pause.is_on)
+    assert "pause" in ask(h2.node).describe()
+    site.set_paused(is_on=False)
+    h2.role = DatabaseRole.DOWN
+    site.run(1000)
+    h1.power_off()
+    site.run(3000)
+    assert "no primary" in ask(h2.node).describe()
+    assert h2.node.published.replication.view.rebuild == 1

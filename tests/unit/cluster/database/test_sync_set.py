@@ -100,6 +100,7 @@ def test_p10_a_clone_cannot_vouch_for_a_disconnected_replica():
 FAULTS = {
     DropReason.SILENT: lambda leader: leader.silent.add("b"),
     DropReason.STOPPING: lambda leader: leader.stopping.add("b"),
+    DropReason.REBUILDING: lambda leader: leader.change_report("b", is_rebuilding=True),
     DropReason.DOWN: lambda leader: leader.change_report("b", position=DataPosition()),
     DropReason.DISCONNECTED: lambda leader: leader.lags.pop("b"),
     DropReason.LAGGING: lambda leader: leader.change_frame("b", unfit=UnfitReason.LAGGING),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftctl.failover.database.following import FollowStep, LocalData, choose_step
+from raftctl.failover.database.following import FollowStep, LocalData, choose_step, prepare_step
 from raftctl.failover.database.rules import EMPTY, DatabaseRole, DataPosition, DataSample, PrimaryRecord
 
 PRIMARY = PrimaryRecord("h1", "p2", samples=(DataSample("new", 20),), forks=(DataSample("old", 10),))
@@ -38,3 +38,27 @@ def test_p10_data_is_discarded_only_if_it_is_saved_or_empty(position, data, step
 def test_an_attached_replica_follows_again_only_if_it_stays_behind(offset, may_repeat, step):
     position = replica("new", offset)
     assert choose_step(PRIMARY, position, LocalData("p2"), is_attached=True, may_repeat=may_repeat) is step
+
+
+@pytest.mark.parametrize(
+    ("position", "data", "step"),
+    [
+        (replica("new", 20), LocalData("p2"), FollowStep.REBUILD),
+        (replica("new", 20), LocalData("p2", is_diverged=True), FollowStep.SAVE),
+        (replica("old", 11), LocalData("p1"), FollowStep.SAVE),
+        (replica("old", 11), LocalData(saved_for="p2"), FollowStep.REPLACE),
+        (DOWN, LocalData("p2"), FollowStep.REBUILD),
+        (DOWN, LocalData("p1"), FollowStep.SAVE),
+        (DOWN, LocalData(), FollowStep.SAVE),
+    ],
+)
+def test_p10_a_rebuild_first_saves_what_the_primary_may_lack(position, data, step):
+    data = data._replace(is_rebuilding=True)
+    assert choose_step(PRIMARY, position, data, is_attached=True, may_repeat=False) is step
+
+
+@pytest.mark.parametrize("position", [DOWN, replica("new", 21)])
+def test_p10_a_rebuild_may_discard_nothing_for_the_next_primary(position):
+    data = prepare_step(LocalData("p2", is_rebuilding=True), FollowStep.REBUILD, "p2")
+    successor = PrimaryRecord("h3", "p3", samples=(DataSample("newer", 30),), forks=PRIMARY.samples)
+    assert choose_step(successor, position, data, is_attached=False, may_repeat=True) is FollowStep.SAVE

@@ -74,7 +74,10 @@ class Database:
                 self.polls += 1
             else:
                 self.log.append(
-                    action.verb.value + " discard" * action.may_discard + " planned" * action.is_planned
+                    action.verb.value
+                    + " discard" * action.may_discard
+                    + " planned" * action.is_planned
+                    + " afresh" * action.is_rebuild
                 )
         if self.write and not self.is_disk_slow:
             self.sync()
@@ -728,3 +731,79 @@ def test_a_replica_follows_again_when_it_gets_or_loses_its_name():
 def test_p10_a_copy_is_optional_only_if_all_its_writes_were_made_under_a_kept_promotion(data, is_kept):
     database = Database(AHEAD, data, KEEPING)
     assert (database.take(), database.scheduler.running.is_kept) == (["save"], is_kept)
+
+
+# --- rebuilds
+
+ASKED = SERVING._replace(rebuild=1)
+AFRESH = "follow discard afresh"
+
+
+def rebuilding():
+    database = following()
+    assert database.do("on_view", ASKED) == [AFRESH]
+    return database
+
+
+def test_a_rebuild_copies_once_and_trusts_only_a_position_of_the_copy():
+    database = rebuilding()
+    assert database.do("on_view", ASKED._replace(rebuild=2)) == [] and not database.report.rebuilt_at
+    database.line = None
+    database.end()
+    assert database.report.rebuilt_at and not (
+        database.disk.is_rebuilding or database.report.position.is_known
+    )
+    database.line = "replica new 200 pid=7"
+    database.end(database.line)
+    assert database.wait(60) == []
+
+
+def test_a_rebuild_ends_an_ordinary_follow():
+    database = Database("replica new 200", LocalData("p2"), SERVING)
+    assert database.do("on_view", ASKED) == ["follow", "terminate"]
+    database.end(error="interrupted")
+    assert database.take() == [AFRESH]
+
+
+@pytest.mark.parametrize("line", ["replica old 101", ""])
+def test_p10_a_rebuild_continues_after_its_save(line):
+    database = Database("", LocalData("p1"), SERVING._replace(source=""))
+    database.line = line
+    assert database.do("on_view", ASKED) == ["save afresh"]
+    database.end("/copy")
+    assert database.take() == [AFRESH] and database.report.saved == ("/copy",)
+
+
+def test_p10_a_rebuild_begins_only_once_commits_do_not_wait_for_the_replica():
+    database = following()
+    view = ASKED._replace(name="h1", primary=PRIMARY._replace(awaited=("h1",)))
+    assert database.do("on_view", view) + database.wait(60) == [] and database.report.is_rebuilding
+    assert database.do("on_view", view._replace(primary=PRIMARY)) == [AFRESH]
+
+
+def test_a_rebuild_resumes_after_a_reboot():
+    assert Database("", rebuilding().disk, SERVING).take() == [AFRESH]
+
+
+def test_a_rebuild_resumes_after_a_pause():
+    database = rebuilding()
+    database.scheduler.mode = AgentMode.SUSPENDED
+    assert database.do("on_view", ASKED._replace(source="")) == ["terminate"]
+    database.end(error="interrupted")
+    assert database.wait(5) == []
+    database.scheduler.mode = AgentMode.STANDBY
+    assert database.do("on_view", ASKED) == [AFRESH]
+
+
+def test_a_replica_whose_rebuild_has_failed_follows_as_before():
+    database = rebuilding()
+    database.end("no room", "status 1")
+    assert not (database.report.is_rebuilding or database.report.rebuilt_at)
+    assert database.wait(1) == ["follow discard"]
+
+
+def test_a_promotion_cancels_a_rebuild():
+    database = promoting(data=LocalData("p2", is_rebuilding=True))
+    database.do("start", START)
+    database.end("primary own 100")
+    assert error_of(database) is None and not (database.report.is_rebuilding or database.report.rebuilt_at)
