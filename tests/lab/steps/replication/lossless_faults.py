@@ -43,6 +43,7 @@ def power_loss_of_another(site, rng):
 def power_loss_with_delay(site, rng):
     for host in site.replicas:
         site.lab.switch("delay", site.primary, host, str(rng.choice((20, 100))))
+    site.settle()  # the lab cuts the link until its relay runs, for which the primary may drop the replica
     site.write()
     site.power_off(site.primary)
     site.lab.switch("heal")
