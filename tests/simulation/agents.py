@@ -40,7 +40,11 @@ def choose_verb(database: Database, argv: Sequence[str], environment: Mapping[st
     if argv[1] == "follow":
         source, network = _find_source(database, argv[2])
         may_discard = bool(environment["RAFTCTL_DISCARD"])
-        return database.follow(source, network, promotion, "".join(names), may_discard=may_discard)
+        if is_rebuild := "RAFTCTL_REBUILD" in environment:
+            database.ledger.count("a rebuild")
+        return database.follow(
+            source, network, promotion, "".join(names), may_discard=may_discard, is_rebuild=is_rebuild
+        )
     if argv[1] == "save":
         source, network = _find_source(database, environment["RAFTCTL_SOURCE"])
         is_kept = is_extended and bool(environment["RAFTCTL_KEPT"])

@@ -196,6 +196,29 @@ def _strike_at_nomination(world: World, rng: Rng, primary: Database) -> None:
         world.transfers.request(primary.host.process, "")
 
 
+def _rebuild(world: World, rng: Rng, database: Database) -> None:
+    """Run `raftctl rebuild`, maybe twice or on a stopped database, and strike either end of the copy."""
+
+    def ask() -> None:
+        if database.host.process:
+            database.host.process.post(("rebuild",))
+
+    def strike(_: Database) -> None:
+        target = rng.choice([database, *world.replication.serving * 2])
+        name, action = rng.choice([*_STRIKES.items(), *[("long power loss", _power_off)] * 5])
+        world.trace("fault", f"{name} at {target.host.name}")
+        _unless_healed(action, world, rng, target)
+
+    if database.pid and rng.chance(0.3):
+        database.crash(_span(rng, 8000))
+    for _ in range(rng.choice((1, 1, 2))):
+        world.follow_up(_span(rng, 40, 3000), ask)
+    if rng.chance(0.7):
+        world.replication.traps["follow"] = lambda each: world.after(
+            _span(rng, 100, 1500, 5000), strike, each
+        )
+
+
 def _stop_writing(world: World, rng: Rng) -> None:
     world.replication.is_quiet = True
     world.after(_span(rng, 3000, 12_000), setattr, world.replication, "is_quiet", False)
@@ -242,6 +265,7 @@ INJECTORS: dict[str, Injector] = {
     "misconfigure_database": _on(_for_a_while("misconfigured_until", 3000, 12_000), primary_share=0.9),
     "large_value": _on(_write_large_value, primary_share=1.0),
     "fail_promotion": _on(_fail_promotion, primary_share=0.0),
+    "rebuild": _on(_rebuild, primary_share=0.1),
     "upgrade_agents": _upgrade_agent,
     "stop_writing": _stop_writing,
 }

@@ -101,12 +101,15 @@ class Database:
 
     def can_reach(self, other: Database, network: Network | None = None) -> bool:
         """Return True if the network and both processes allow replication from `other`."""
+        return self.is_responsive and self._has_route(other, network)
+
+    def _has_route(self, other: Database, network: Network | None) -> bool:
         world = self.world
         routes = (self.host.address, other.host.address), (other.host.address, self.host.address)
         is_cut = any(world.network.is_cut(*route) for route in routes)
         is_cut = is_cut and not (self.host.is_cut_by_port or other.host.is_cut_by_port)
         is_cut = is_cut or not world.networks.is_up(network or self.network, self.host, other.host)
-        return self.is_responsive and other.is_responsive and not is_cut and world.now >= self.cut_until
+        return other.is_responsive and not is_cut and world.now >= self.cut_until
 
     def _trace(self, what: str) -> None:
         self.world.trace(self.host.name, f"database {what}")
@@ -281,7 +284,14 @@ class Database:
         raise NotImplementedError
 
     def follow(
-        self, source: Database, network: Network, promotion: str, name: str, *, may_discard: bool
+        self,
+        source: Database,
+        network: Network,
+        promotion: str,
+        name: str,
+        *,
+        may_discard: bool,
+        is_rebuild: bool,
     ) -> Steps:
         raise NotImplementedError
 
@@ -436,11 +446,20 @@ class RedisLike(Database):
         return path
 
     def follow(
-        self, source: Database, network: Network, promotion: str, name: str, *, may_discard: bool
+        self,
+        source: Database,
+        network: Network,
+        promotion: str,
+        name: str,
+        *,
+        may_discard: bool,
+        is_rebuild: bool,
     ) -> Steps:
         yield from self._connect()
         self._set_primary(False)
-        if (source, network, promotion) != (self.source, self.network, self._offered):
+        if is_rebuild:
+            self._history = self.ledger.new_history()
+        if is_rebuild or (source, network, promotion) != (self.source, self.network, self._offered):
             self._detach()
             self._connect_at = 0
         self._accepted = ""
@@ -633,16 +652,24 @@ class PostgresLike(Database):
         return fork > 0 and not any(each.is_write for each in self.log[fork:])
 
     def follow(
-        self, source: Database, network: Network, promotion: str, name: str, *, may_discard: bool
+        self,
+        source: Database,
+        network: Network,
+        promotion: str,
+        name: str,
+        *,
+        may_discard: bool,
+        is_rebuild: bool,
     ) -> Steps:
-        if not self.pid:
+        if not (self.pid or is_rebuild):
             yield self._work(200)
             self.start()
-        yield from self._connect()
-        if not (self.can_reach(source, network) and source.is_primary):
+        if not is_rebuild:
+            yield from self._connect()
+        if not (self._has_route(source, network) and source.is_primary):
             yield self._work(10, 4000)
             raise VerbFailed("cannot connect to the primary")
-        if self.log and is_prefix(self.log, source.log):
+        if self.log and is_prefix(self.log, source.log) and not is_rebuild:
             self.is_streaming = self.is_streaming and (source, name) == (self.source, self.name)
             self.source = source
             self.network = network
@@ -655,9 +682,14 @@ class PostgresLike(Database):
         log = source.log
         pid = source.pid
         yield self._work(50, 50, 1500, 5000)
-        if pid != source.pid or not self.can_reach(source, network):
+        if pid != source.pid or not self._has_route(source, network):
             raise VerbFailed("the copy was interrupted")
         yield from self._while_stopped(self._work(50))
+        if is_rebuild and not (source.is_primary and self._has_route(source, network)):
+            raise VerbFailed("cannot connect to the primary")
+        # Unlike other copies, that of a rebuild can be behind the data that it replaces.
+        if is_rebuild and is_prefix(self.log, source.log):
+            self.log = self.log[: len(log)]
         self._replace(log)
         self.sync()
         self.source = source

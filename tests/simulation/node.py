@@ -18,6 +18,7 @@ from raftctl.cluster.store.requests import NodeRequest, NodeResponse, RequestKin
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import STORE_LIMIT
 from raftctl.failover.causes import Reason
+from raftctl.failover.database.rules import AgentKind
 from raftctl.failover.notices import decode_notice
 from raftctl.ipc import SupervisorReports
 from raftctl.kv.snapshot_format import Image
@@ -492,7 +493,11 @@ _STEPS = {
     "expire": lambda process, token: process.machine.requests.expire(token),
     "bootstrap": lambda process: process.machine.call(process.now, Node.bootstrap),
     "report": lambda process, report: process.machine.receive_report(report),
-    "database": lambda process, report: process.machine.receive_database(process.now, report),
+    # The engines stand for the built-in agents, although they run as scripts.
+    "database": lambda process, report: process.machine.receive_database(
+        process.now, report._replace(agent=AgentKind.BUILTIN)
+    ),
+    "rebuild": lambda process: process.machine.call(process.now, lambda node, _: node.rebuild_database()),
     "vips": lambda process, vips: process.machine.call(
         process.now, lambda node, _: node.reach.set_vips(*vips)
     ),

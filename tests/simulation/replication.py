@@ -196,6 +196,7 @@ class Replication:
                 and len(each.log) >= len(serving[0].log) - 2
                 and each.host.process
                 and each.host.process.is_healthy
+                and not each.host.local_data.is_rebuilding
             )
             for each in self.databases
         )

@@ -727,4 +727,12 @@ MUTANTS = (
         "VerbError",
         ("unit cli/cluster/maintenance",),
     ),
+    # --- P10: rebuilds
+    Mutant(
+        "rebuild_succeeds_without_a_copy",
+        "cli/cluster/rebuild.py",
+        "if not (after.is_rebuilding or is_rebuilt(after)):",
+        "if False:",
+        ("unit cli/cluster/rebuild",),
+    ),
 )

@@ -1723,4 +1723,40 @@ MUTANTS = (
         "",
         ("unit failover/database/scheduler",),
     ),
+    # --- P10: rebuilds
+    Mutant(
+        "rebuild_of_an_awaited_replica",
+        "failover/database/scheduler.py",
+        "data.is_rebuilding and self._view.name in primary.awaited",
+        "False",
+        ("unit failover/database/scheduler",),
+    ),
+    Mutant(
+        "rebuild_is_retried_forever",
+        "failover/database/scheduler.py",
+        "self.data = data._replace(is_rebuilding=False)",
+        "pass",
+        ("unit failover/database/scheduler",),
+    ),
+    Mutant(
+        "rebuild_keeps_the_old_position",
+        "failover/database/scheduler.py",
+        "position=DataPosition(), rebuilt_at",
+        "rebuilt_at",
+        ("unit failover/database/scheduler",),
+    ),
+    Mutant(
+        "rebuild_saves_nothing",
+        "failover/database/following.py",
+        "if must_save:",
+        "if must_save and not data.is_rebuilding:",
+        ("unit failover/database/following",),
+    ),
+    Mutant(
+        "rebuild_only_follows",
+        "failover/database/following.py",
+        "if data.is_rebuilding and not may_discard:",
+        "if False:",
+        ("unit failover/database/following",),
+    ),
 )

@@ -353,4 +353,26 @@ MUTANTS = (
         "tuple({each.name: each for each in acked}.values())",
         _SYNC,
     ),
+    # --- P10: rebuilds
+    Mutant(
+        "rebuild_outlives_the_primary",
+        "postgres/standby.py",
+        "self._copy(is_rebuild=is_rebuild)",
+        "self._copy()",
+        ("system postgres/rebuild",),
+    ),
+    Mutant(
+        "rebuild_of_postgres_only_streams",
+        "postgres/standby.py",
+        "(is_rebuild and may_discard)",
+        "False",
+        ("system postgres/rebuild",),
+    ),
+    Mutant(
+        "rebuild_trusts_a_damaged_control_file",
+        "postgres/data_directory.py",
+        '{"WARNING", "pg_controldata"} & control.keys()',
+        "False",
+        ("system postgres/rebuild",),
+    ),
 )

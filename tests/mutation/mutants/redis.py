@@ -197,4 +197,26 @@ MUTANTS = (
         "False",
         ("unit cli/install/database_setup",),
     ),
+    # --- P10: rebuilds
+    Mutant(
+        "rebuild_of_redis_only_streams",
+        "redis/server.py",
+        '[("REPLICAOF", "NO", "ONE")] * is_rebuild',
+        "[]",
+        ("system redis/rebuild",),
+    ),
+    Mutant(
+        "rebuild_saves_no_damaged_log",
+        "redis/main.py",
+        "is_rebuild and (damaged := server.revive())",
+        "False",
+        ("system redis/rebuild",),
+    ),
+    Mutant(
+        "rebuild_takes_a_stopped_server_s_log",
+        "redis/server.py",
+        "os.rename(aside, log)",
+        "pass",
+        ("system redis/rebuild",),
+    ),
 )

@@ -45,6 +45,9 @@ def test_a_stale_replica_is_reported_and_promoted_only_after_its_loss_is_confirm
     for name, complaint in ("h2", "raftctl transfer"), ("h3", "no database"), ("h4", "unknown member"):
         status, text = run(witness, "promote", name)
         assert status == 1 and complaint in text and "--yes" not in text
+    for name, complaint in {"h1": "primary", "h2": "custom", "h3": "no database", "h4": "unknown"}.items():
+        status, text = run(witness, "rebuild", name)
+        assert status == 1 and complaint in text
 
     two.set(is_linked=False)
     assert one.write("lost")
