@@ -508,3 +508,58 @@ def emptied(site):
     expect(site.values(H2) == held, "the replica has discarded its data")
     site.run(H2, "systemctl start raftctl")
     expect(recover(site, may_lose=True, bound_s=math.inf), "the primary was not empty")
+
+
+@step
+@installs
+def rebuild(site):
+    """`rebuild` repairs a replica, and a former primary, that do not start. Reads and jobs avoid them."""
+    site.install(http="127.0.0.1:9080")
+    primary, replica = roles(site)
+    unit = site.database.unit
+
+    def is_readable(host):
+        get = "import urllib.request as r; r.urlopen('http://127.0.0.1:9080/replica')"
+        return site.succeeds(host, f'python3 -c "{get}" 2> /dev/null')
+
+    def expect_job_on(host, name):
+        site.on(HOSTS, f"raftctl once {name} --per week --on replica -- touch /run/{name}")
+        found = [each for each in HOSTS if site.succeeds(each, f"test -e /run/{name}")]
+        expect(found == [host], f"the job ran on {found}, not on {host}")
+
+    def damage(host, first=""):
+        site.run(
+            host,
+            f"{first}systemctl stop {unit} && {site.database.damage} && systemctl --no-block start {unit}",
+        )
+        site.wait("status names rebuild", lambda: f"raftctl rebuild {host}" in str(site.problems()))
+        expect(not is_readable(host), "/replica accepts a damaged database")
+
+    def repair(host):
+        site.run(WITNESS, f"raftctl rebuild {host} --timeout {site.limit_s}")
+        site.wait("/replica accepts the copy", lambda: is_readable(host))
+
+    expect(list(filter(is_readable, HOSTS)) == [replica], "/replica is not 200 on the replica alone")
+    expect_job_on(replica, "first")
+    for name, why in (primary, "is the primary"), (WITNESS, "no database"), ("h9", "unknown member"):
+        expect(why in site.run(replica, f"raftctl rebuild {name} 2>&1", 1), f"rebuild does not refuse {name}")
+    with no_interruption(site):
+        repair(replica)
+        damage(replica)
+        expect_job_on(primary, "second")
+        repair(replica)
+    recover(site)
+    with site.all_on_disk():
+        damage(primary, f"systemctl kill -s KILL {unit}; ")
+    site.served_by(replica)
+    repair(primary)
+    (copy,) = site.wait("status names the copy", lambda: _find_saved(site, primary))
+    site.run(primary, f"rm -r {copy}")
+    recover(site)
+
+
+def _find_saved(site, host):
+    rows = site.status().get("members", ())
+    return [
+        path for row in rows if row["name"] == host for path in (row.get("database") or {}).get("saved", ())
+    ]

@@ -45,6 +45,7 @@ class Postgres(Database):
     promote_by_hand = sql("select not pg_is_in_recovery() or pg_promote()")
     erase = f"""cd / && rm -r {DATA}/* &&
         {AS_POSTGRES} sh -c "echo {PASSWORD} | {BIN}/initdb --locale C.UTF-8 --pwfile /dev/stdin {DATA}" """
+    damage = f"truncate -s 0 {DATA}/global/pg_control"
     deny_room = "fallocate -l $(($(df -B1 --output=avail /var | sed 1d) - 110000000)) /var/filler"
     restore_room = f"{NO_LEFTOVERS} && rm /var/filler"
     log = "grep -avE 'waiting for WAL|read-only trans|STATEMENT' /var/log/postgresql/*main.log | tail -n 30"

@@ -46,6 +46,7 @@ class Redis(Database):
         self.start = f"systemctl enable --now {self.unit}"
         self.seed = self.add(0)
         self.erase = f"rm -r {self.data}/*"
+        self.damage = f"sed -i '1i damage' {self.data}/appendonlydir/*.incr.aof"
         self.promote_by_hand = f"{self.cli} replicaof no one"
         self.log = f"grep -avE ' 127.0.0.1:0|sync started|Error condition' /var/log/{name}/*.log | tail -n 25"
 

@@ -75,6 +75,7 @@ class Database:
     seed = ""  # before the recipe, on a host that is to hold data: creates the set, with the value 0
     set_up = ""  # the manual's commands after `raftctl recipe`, with PASSWORD; also lets `connect` in
     erase = ""  # with the unit stopped: leaves the files of a database without data
+    damage = ""  # with the unit stopped: leaves files with which the database does not start
     promote_by_hand = ""
     deny_room = ""  # leaves no room for a copy, but enough for raftctl and the database
     restore_room = ""  # reverses that, and fails if a `save` has left files behind
