@@ -77,6 +77,15 @@ def choose_step(
     return FollowStep.REPLACE if may_discard else FollowStep.FOLLOW
 
 
+def is_kept(primary: PrimaryRecord, position: DataPosition, data: LocalData) -> bool:
+    """Return True if the primary has every confirmed commit of a database that is to be saved."""
+    # A replica that is told to follow may first receive the rest of the former primary's log.
+    is_late = data.follows == primary.promotion and position.history in (
+        each.history for each in primary.forks[-1:]
+    )
+    return data.is_only_ahead and (data.follows in primary.kept or (is_late and bool(primary.kept)))
+
+
 def finish_step(data: LocalData, promotion: str) -> LocalData:
     """Return the data after a successful `follow` for `promotion`."""
     return data._replace(

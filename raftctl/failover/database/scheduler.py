@@ -27,6 +27,7 @@ from raftctl.failover.database.following import (
     LocalData,
     choose_step,
     finish_step,
+    is_kept,
     prepare_step,
 )
 from raftctl.failover.database.rules import (
@@ -518,10 +519,8 @@ class VerbScheduler:
         if not self._is_durable:
             return None
         if step is FollowStep.SAVE:
-            is_kept = self.data.is_only_ahead and data.follows in primary.kept
-            return VerbRun(
-                Verb.SAVE, primary.promotion, source, is_kept=is_kept, is_rebuild=data.is_rebuilding
-            )
+            kept = is_kept(primary, self._report.position, self.data)
+            return VerbRun(Verb.SAVE, primary.promotion, source, is_kept=kept, is_rebuild=data.is_rebuilding)
         may_discard = step is not FollowStep.FOLLOW
         return VerbRun(
             Verb.FOLLOW, primary.promotion, source, may_discard, replicas=names, is_rebuild=data.is_rebuilding

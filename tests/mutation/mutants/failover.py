@@ -1711,16 +1711,16 @@ MUTANTS = (
     ),
     Mutant(
         "stray_writes_get_an_optional_copy",
-        "failover/database/scheduler.py",
-        "self.data.is_only_ahead and data.follows",
-        "data.follows",
+        "failover/database/following.py",
+        "return data.is_only_ahead and (",
+        "return (",
         ("unit failover/database/scheduler",),
     ),
     Mutant(
         "any_promotion_gets_an_optional_copy",
-        "failover/database/scheduler.py",
-        "and data.follows in primary.kept",
-        "",
+        "failover/database/following.py",
+        "data.follows in primary.kept or",
+        "True or",
         ("unit failover/database/scheduler",),
     ),
     # --- P10: rebuilds

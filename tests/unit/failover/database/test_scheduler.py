@@ -733,6 +733,15 @@ def test_p10_a_copy_is_optional_only_if_all_its_writes_were_made_under_a_kept_pr
     assert (database.take(), database.scheduler.running.is_kept) == (["save"], is_kept)
 
 
+@pytest.mark.parametrize(
+    ("line", "view", "is_kept"),
+    [(AHEAD, KEEPING, True), (AHEAD, SERVING, False), ("replica other 9", KEEPING, False)],
+)
+def test_p10_so_is_what_a_replica_got_from_the_former_primary_during_its_follow(line, view, is_kept):
+    database = Database(line, LocalData("p2", is_copying=True), view)
+    assert (database.take(), database.scheduler.running.is_kept) == (["save"], is_kept)
+
+
 # --- rebuilds
 
 ASKED = SERVING._replace(rebuild=1)
