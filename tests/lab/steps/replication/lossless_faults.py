@@ -43,7 +43,9 @@ def power_loss_of_another(site, rng):
 def power_loss_with_delay(site, rng):
     for host in site.replicas:
         site.lab.switch("delay", site.primary, host, str(rng.choice((20, 100))))
-    site.settle()  # the lab cuts the link until its relay runs, for which the primary may drop the replica
+    site.write()
+    # The lab cuts the link until its relay runs, for which the primary may drop a replica.
+    site.wait("the replicas are synchronous", lambda: len(site.synchronous_replicas()) == len(site.replicas))
     site.write()
     site.power_off(site.primary)
     site.lab.switch("heal")
