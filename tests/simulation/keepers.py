@@ -93,7 +93,9 @@ class Keeper:
         stopped = None
         while (terms := self._terms).is_in_force:
             times = terms.lease_end_ns, terms.silent_at_ns
-            if not self._is_due:
+            if (calm_ns := min(times) - self._now_ns) > self._poll_ns:
+                yield calm_ns
+            elif not self._is_due:
                 yield min(terms.stop_at_ns - self._now_ns, self._poll_ns)
             elif self._host.flag is FlagState.DETACHED:
                 return

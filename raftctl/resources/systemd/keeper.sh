@@ -27,7 +27,7 @@ load() {
         { read -r line; read -r first; } < terms
     done
     set -- $line
-    times="$2 $3" lease_end=$2
+    times="$2 $3" lease_end=$2 calm_until=$(($2 < $3 ? $2 : $3))
     poll=$(($4 < 40 ? 10 : $4 > 240 ? 60 : $4 / 4))
     stop_at=$(($2 + $5 > $3 ? $2 + $5 : $3))
     kill_at=$(($2 + $4 > $3 ? $2 + $4 : $3))
@@ -128,6 +128,9 @@ stopped='' finished='' recorded=''
 while load; do
     if [ -z "$first" ] || [ "$times" = "$finished" ]; then
         nap $((4 * poll))
+    elif [ $((calm_until - now)) -gt "$poll" ]; then
+        # Each nap costs two processes. A supervisor that freezes now has this long in any case.
+        nap $((calm_until - now))
     elif ! is_due; then
         # A RELEASE may bring the deadline forward at any time.
         nap $((stop_at - now < poll ? stop_at - now : poll))

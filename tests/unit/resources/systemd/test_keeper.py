@@ -173,6 +173,15 @@ def test_p6_the_keeper_does_not_sleep_through_new_terms_before_a_distant_deadlin
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("ends_ns", [(HOUR, 2 * HOUR), (2 * HOUR, HOUR)])
+def test_p6_the_keeper_sleeps_only_while_both_the_lease_and_the_last_renewal_last(machine, ends_ns):
+    machine.publish(*ends_ns)
+    machine.start()
+    assert machine.calls() == []
+    assert 1800 < float((machine.directory / "sleep.log").read_text().split()[0]) <= 3600.01
+
+
+@pytest.mark.slow
 def test_p6_the_keeper_kills_once_at_the_deadline_and_spares_mounts(machine):
     machine.publish(-KILL_AFTER, -SECOND)
     machine.start()
