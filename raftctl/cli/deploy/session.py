@@ -31,9 +31,25 @@ from raftctl.util.fs import reason
 
 ReplyT = TypeVar("ReplyT")
 
-# The first two notice a dead host. The others undo settings that are meant for logins, as scp(1) does.
-_SSH_OPTIONS = ("ConnectTimeout=10", "ServerAliveInterval=5", "RemoteCommand=none", "ClearAllForwardings=yes")
+# The first notices a dead host. The others undo settings that are meant for logins, as scp(1) does.
+_SSH_OPTIONS = ("ServerAliveInterval=5", "RemoteCommand=none", "ClearAllForwardings=yes")
+# The timeout would also run while the operator answers a jump host.
+_UNATTENDED = ("-oConnectTimeout=10", "-oBatchMode=yes")
 _NEEDS_OPERATOR = ("Permission denied", "Host key verification failed")
+# ssh ends with these lines, after the cause. The first three mean that a jump host has failed.
+_ECHOES = (
+    "UNKNOWN port 65535",
+    "kex_exchange_identification",
+    "stdio forwarding failed",
+    "Disconnected from",
+)
+_SUDO_REMEDIES = {
+    "must have a tty": "with visudo, add this as the last line: Defaults:{user} !requiretty",
+    "incorrect password": "sudo wants the password of {user} on that host",
+    "not found": "install sudo, or log in as root",
+    "": "use a login that may run any command with sudo",
+}
+_USER = "raftctl is logged in as "
 _READY = "raftctl is root"
 _PROMPT = "raftctl needs the password"
 _NO_PYTHON = "Python 3.9 or newer is not installed; see: raftctl help interpreter"
@@ -41,12 +57,13 @@ _NO_PYTHON = "Python 3.9 or newer is not installed; see: raftctl help interprete
 _SCRIPT = f"""{{
 exec 2>&1
 PATH={SERVICE_PATH}:$PATH
+echo "{_USER}$(id -un)"
 set -- -I -S -X utf8 -c 'import json; print("{_READY}", flush=True); exec(json.loads(input()))'
-for name in python3 python3.14 python3.13 python3.12 python3.11 python3.10 python3.9; do
-    python=$(command -v $name) || continue
+for name in python3 {" ".join(f"python3.{minor}" for minor in range(99, 8, -1))}; do
+    command -v $name > /dev/null && python=$(command -v $name) || continue
     "$python" -I -S -c 'import sys; sys.exit(sys.version_info < (3, 9))' || continue
     [ "$(id -u)" = 0 ] && exec "$python" "$@"
-    exec sudo -S -p '{_PROMPT}
+    LANGUAGE=C exec sudo -S -p '{_PROMPT}
 ' -- "$python" "$@"
 done
 echo '{_NO_PYTHON}'
@@ -90,12 +107,13 @@ class AgentSession:
         self.host = host
         self._channel: _Channel | None = None
         self._answer = ""
+        self._user = ""
 
     def connect(self) -> None:
         """Get as far as is possible without the operator, so that all hosts can do this at once."""
-        self._open(self._ssh("BatchMode=yes"))
-        if not self._answer and sys.platform == "linux" and find_bind_problem(self.host) is None:
-            self._open(["sh"])  # a host often cannot log in to itself
+        if self._has_proxy():
+            return  # BatchMode does not reach a jump host, so that may ask for a password
+        self._reach(self._ssh(*_UNATTENDED))
         why = not_none(self._channel).last_words
         if not self._answer and not (output.can_prompt() and any(each in why for each in _NEEDS_OPERATOR)):
             raise self._refusal()
@@ -103,7 +121,7 @@ class AgentSession:
     def log_in(self, password: str) -> str:
         """Let the operator answer ssh and sudo. `password` is that of the previous host; returns this one."""
         if not self._answer:
-            self._open(self._ssh())
+            self._reach(self._ssh() if output.can_prompt() else self._ssh(*_UNATTENDED))
         channel = not_none(self._channel)
         if self._answer == _PROMPT and not output.can_prompt():
             raise NotAllowed("sudo needs a password, but there is no terminal to ask for it")
@@ -159,23 +177,36 @@ class AgentSession:
             command = shlex.split(os.environ.get("RAFTCTL_SSH", "")) or ["ssh"]
         except ValueError:
             raise UsageError("RAFTCTL_SSH has an unclosed quote") from None
-        return [*command, "-T", *(f"-o{each}" for each in (*_SSH_OPTIONS, *more)), "--", self.host, "sh"]
+        return [*command, "-T", *more, *(f"-o{each}" for each in _SSH_OPTIONS), "--", self.host, "sh"]
+
+    def _has_proxy(self) -> bool:
+        with contextlib.closing(_Channel(self._ssh("-G", *_UNATTENDED))) as settings:
+            settings.send(b"")
+            return bool(settings.read(_LOGIN_S, "proxyjump ", "proxycommand "))
+
+    def _reach(self, ssh: list[str]) -> None:
+        self._open(ssh)
+        if not self._answer and sys.platform == "linux" and find_bind_problem(self.host) is None:
+            self._open(["sh"])  # a host often cannot log in to itself
 
     def _open(self, argv: list[str]) -> None:
         self.close()
         self._channel = _Channel(argv)
         self._channel.send(_SCRIPT.encode())
-        self._answer = self._channel.read(_LOGIN_S, _READY, _PROMPT)
+        self._user = self._channel.read(_LOGIN_S, _USER).removeprefix(_USER)
+        self._answer = self._user and self._channel.read(_LOGIN_S, _READY, _PROMPT)
 
     def _refusal(self) -> RaftctlError:
         why = not_none(self._channel).last_words
         if _NO_PYTHON in why:
             return UsageError(_NO_PYTHON)
-        if "sudo" in why:
-            return NotAllowed(f"cannot become root ({why}); use a login that may run any command with sudo")
-        if any(each in why for each in _NEEDS_OPERATOR):
-            return Unreachable(f"{why}; make sure that this works: ssh {shlex.quote(self.host)}")
-        return Unreachable(f"{why}; to go on without this host, add: --skip {shlex.quote(self.host)}")
+        if self._user and "sudo" in why:
+            remedy = next(text for sign, text in _SUDO_REMEDIES.items() if sign in why)
+            return NotAllowed(f"cannot become root ({why}); {remedy.format(user=self._user)}")
+        hint = f"make sure that this works: ssh {shlex.quote(self.host)}"
+        if not any(each in why for each in _NEEDS_OPERATOR):
+            hint += f"; to go on without this host, add: --skip {shlex.quote(self.host)}"
+        return Unreachable(f"{why}; {hint}")
 
 
 class _Channel:
@@ -207,7 +238,9 @@ class _Channel:
     def last_words(self) -> str:
         """What ssh, or else the host, said last."""
         errors = os.pread(self._errors.fileno(), 1 << 16, 0).decode(errors="replace").strip()
-        last = errors.rpartition("\n")[2].strip()
+        lines = errors.splitlines() or [""]
+        causes = [line for line in lines if not any(each in line for each in _ECHOES)]
+        last = (causes or lines)[-1].strip()
         is_from_ssh = self._process.poll() in (None, 255)
         return (last if is_from_ssh else self._noise or last).rstrip(".") or "no reply"
 

@@ -19,6 +19,7 @@ from support.live.namespaces import Network
 
 # A host is down while it has the file `down`. Its file `profile` is the login shell's.
 _SSH = """#!/bin/sh
+[ "$2" != -G ] || exit 0
 echo "$@" >> {top}/ssh.log
 while [ "$1" != -- ]; do shift; done
 cd {top}/"$2" && [ ! -e down ] || {{ echo "ssh: connect to host $2: No route to host" >&2; exit 255; }}

@@ -103,6 +103,23 @@ def prompts(site):
     site.on(HOSTS, f"! journalctl | grep '{password}'")
 
 
+def jump_host(site):
+    """A jump host asks for a password, once for each host. sudo's `requiretty` gets a remedy that works."""
+    password = "open sesame"
+    site.run("h3", f"useradd -m jump && echo 'jump:{password}' | chpasswd")
+    site.run("h2", "echo 'Defaults requiretty' > /etc/sudoers.d/tty")
+    site.log_in_as("admin", "Host h1 h2 h3\nProxyJump jump@gate\nHost gate\nHostName h3")
+    answers = [("password: ", password)] * len(HOSTS)
+    remedy = "Defaults:admin !requiretty"
+    site.refuse(program=on_terminal(*answers[:2]), status=6, says=["h2: ", remedy])
+    site.run("h2", f"echo '{remedy}' >> /etc/sudoers")
+    result = site.deploy(program=on_terminal(*answers))
+    expect(password not in result.output, "the password is shown")
+    site.run("h3", "! journalctl -u ssh | grep 'Failed '")  # fail2ban would count these
+    site.expect_deployed()
+    site.refuse(status=3, says=["h1: jump@h3: Permission denied"])
+
+
 def wheel(site):
     """A wheel installs three hosts, which then have the same program as from a checkout."""
     wheels, environment = forms.files(site.lab.directory, "wheel"), site.home / "venv"
@@ -479,7 +496,7 @@ def times(site):
 
 
 STEPS = (
-    *(first, sudo, prompts, wheel, package),
+    *(first, sudo, prompts, jump_host, wheel, package),
     *(changes, mistakes, rollback, undo, drained),
     *(upgrade, old_hazard, paused, members, dead_host, rotation),
     *(adoption, operators, foreign, files, service_user, new_user, times),
