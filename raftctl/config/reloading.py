@@ -34,6 +34,8 @@ AT_RELOAD = {
 AT_NEXT_START = {**_fields(Applies.ON_RESTART), "fence_is_required": "fence"}
 # The loader clears these for a node with priority 0, so they come and go with that role, at a restart.
 _CANDIDATE_KEYS = tuple(key.name for key in KEYS if key.on_witness is not OnWitness.KEPT)
+# 2.0.0 has other defaults for these. Under another spelling, they are not compared with its values.
+_COMPARED_AS = {name: f"{name} " for name in ("heartbeat", "election min", "election max")}
 
 
 def shared_settings(node: NodeConfig) -> dict[str, str]:
@@ -43,7 +45,8 @@ def shared_settings(node: NodeConfig) -> dict[str, str]:
     """
     shared = (Sharing.ALL, Sharing.CANDIDATES) if node.priority else (Sharing.ALL,)
     keys = [key for key in KEYS if key.sharing in shared and (key.compared_as or key.format)]
-    return {key.name: text for key in keys if (text := (key.compared_as or key.as_text)(node)) is not None}
+    texts = ((_COMPARED_AS.get(key.name, key.name), (key.compared_as or key.as_text)(node)) for key in keys)
+    return {name: text for name, text in texts if text is not None}
 
 
 def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]]:

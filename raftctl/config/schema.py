@@ -43,11 +43,11 @@ from raftctl.util.limits import (
 from raftctl.util.secret import Secret
 
 # Defaults for keys that a file omits.
-HEARTBEAT_NS = 100 * quantities.MILLISECOND
-# The lease of 2.34 s outlasts a network outage of 2 s, plus a heartbeat interval before it and the time to
+HEARTBEAT_NS = 200 * quantities.MILLISECOND
+# The lease of 2.43 s outlasts a network outage of 2 s, plus a heartbeat interval before it and the time to
 # reconnect after it. After a power loss, failover takes `election max` plus the takeover delay.
-ELECTION_MIN_NS = 2600 * quantities.MILLISECOND
-ELECTION_MAX_NS = 2800 * quantities.MILLISECOND
+ELECTION_MIN_NS = 2700 * quantities.MILLISECOND
+ELECTION_MAX_NS = 2900 * quantities.MILLISECOND
 TAKEOVER_DELAY_NS = 3 * quantities.SECOND
 LOG_LEVEL = "info"
 PRIORITY = 100

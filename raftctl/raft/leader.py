@@ -36,6 +36,8 @@ from raftctl.util.refusals import Refusal, RefusalReason
 if TYPE_CHECKING:
     from raftctl.raft.snapshot_transfer import Sending
 
+# Followers learn of a commit within this time, however long the heartbeat interval is.
+COMMIT_NOTICE_NS = 100 * MS
 # Maximum bytes of entries per append. Larger appends would delay heartbeats.
 CHUNK_BYTES = 64 * 1024
 # Maximum bytes of uncommitted entries. Further proposals are refused as busy.
@@ -273,6 +275,8 @@ def replicate(state: RaftState, leading: LeaderState, now: Instant) -> None:
         # If one of these voters has just failed, the reads wait for the next heartbeat, which goes to all.
         start_round(state, leading, now, _fastest_quorum(state, leading))
         lease.renew(state, leading, now)  # a single voter is its own quorum
+    if state.commit_index > leading.committed_at_heartbeat:
+        leading.heartbeat_due = min(leading.heartbeat_due, now.plus(COMMIT_NOTICE_NS))
     last = state.log.last_index
     append = None
     length = 0

@@ -6,7 +6,7 @@ completed write. "Use only in a tick" in a docstring means that only the thread 
 call. `NodePorts` connects the node to the disk, peers, clients and the supervisor.
 
 `Alarm` keeps one deadline on a `threading.Timer`. Postponing it does not restart the timer, which fires early
-and then waits again. A follower's deadline moves with every heartbeat (100 ms), and this avoids starting a
+and then waits again. A follower's deadline moves with every heartbeat, and this avoids starting a
 thread each time.
 """
 
@@ -203,7 +203,7 @@ class TickLoop:
         ended = clock.now()
         self._counters.record_iteration(ended.since(started))
         if self.node.core.role == LEADER or ended.until(due) <= _SOON_NS:
-            # A leader's heartbeats are due ten times a second, and each Timer is a new thread.
+            # A leader's heartbeats are due several times a second, and each Timer is a new thread.
             self._alarm.set(None)
             return due
         self._alarm.set(due)

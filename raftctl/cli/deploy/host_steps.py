@@ -45,7 +45,7 @@ from raftctl.util.fs import make_parents, sync_directory, write_atomic
 Say = Callable[[str], None]
 
 _COMMAND_TIMEOUT_S = 3600.0
-# A replaced host waits for 28 s by default before it takes a dead member's place.
+# A replaced host waits for 29 s by default before it takes a dead member's place.
 _SETTLE_S = 60.0
 # Long enough for an election, for a check to pass, and for the members to exchange their reports.
 _ELECTION_S = 8.0

@@ -1,6 +1,6 @@
 """Carries the state of each server's database to all members, outside the log (P10). Pure.
 
-A server sends a POSITION frame after each report of its supervisor, and at least once a second. A leader that
+A server sends a POSITION frame after each report of its supervisor, and about once a second. A leader that
 needs fresh positions puts a new *question* into its frames. The others then begin a new *poll*, which makes
 their supervisors run `position`, and name the question once they have the result.
 """
@@ -19,7 +19,7 @@ from raftctl.raft.messages import Instance, sanitize_text
 from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.quantities import SECOND
 
-# A node advances at least once a second, so this outlasts one lost frame.
+# A node advances at least every 1.25 s, so this outlasts one lost frame.
 _HEARD_NS = 2_500_000_000
 # These keep a frame within the size of a record.
 _TEXT_LIMIT = 200

@@ -35,11 +35,11 @@ BODY = b"x" * 10_000
 class Leader:
     """The leader of term 2. Its writes complete immediately, and the test plays `n2`."""
 
-    def __init__(self):
+    def __init__(self, heartbeat_ms=100):
         members = [Member("n1", "n1", True), Member("n2", "n2", True)]
         entry = Entry(1, 1, CONFIGURATION, encode(configuration("c", members)))
         self.now = Instant(0, 0)
-        timing = Timing(100 * MS, 500 * MS, 1000 * MS)
+        timing = Timing(heartbeat_ms * MS, 500 * MS, 1000 * MS)
         restored = Restored(HardState(1), (entry,))
         self.core = Core(
             own="n1", incarnation=1, timing=timing, restored=restored, now=self.now, random=lambda: 0.0

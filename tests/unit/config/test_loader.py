@@ -131,7 +131,11 @@ def test_minimal_file_works_on_every_host(tmp_path, own):
     node = loaded.nodes[0]
     assert (node.address, node.listen_host, node.name, node.cluster_nodes) == (own, own.host, own.host, HOSTS)
     assert (node.command_port, node.secret_file, node.secrets) == (None, secret, (KEY_A,))
-    assert (node.heartbeat_ns, node.election_min_ns, node.election_max_ns) == (10**8, 26 * 10**8, 28 * 10**8)
+    assert (node.heartbeat_ns, node.election_min_ns, node.election_max_ns) == (
+        2 * 10**8,
+        27 * 10**8,
+        29 * 10**8,
+    )
 
 
 # -- keys and values ----------------------------------------------------------------------------------------
@@ -148,16 +152,17 @@ def test_keys_ignore_case_spaces_and_separators(tmp_path, key):
 @pytest.mark.parametrize(
     "fields, expected",
     [
-        ({}, (100, 2600, 2800)),
+        ({}, (200, 2700, 2900)),
+        ({"election__min": "2.6 s"}, (100, 2600, 3120)),
         ({"election__min": 300}, (75, 300, 1000)),
         ({"election__min": "2 s"}, (100, 2000, 2400)),
-        ({"election__min": "10 s"}, (100, 10_000, 12_000)),
+        ({"election__min": "10 s"}, (200, 10_000, 12_000)),
         ({"election__max": 360}, (75, 300, 360)),
         ({"election__max": 20}, (5, 20, 20)),
         ({"election__max": 2400}, (100, 2000, 2400)),
-        ({"election__max": "5 s"}, (100, 2600, 5000)),
+        ({"election__max": "5 s"}, (200, 2700, 5000)),
         ({"election__min": 100, "election__max": 100}, (25, 100, 100)),
-        ({"heartbeat": 249}, (249, 2600, 2800)),
+        ({"heartbeat": 249}, (249, 2700, 2900)),
     ],
 )
 def test_unset_timeouts_are_derived_from_set_ones(tmp_path, fields, expected):
@@ -539,3 +544,8 @@ def test_reading_the_configuration_imports_no_slow_module():
 def test_store_limit_defaults_to_64_mib(tmp_path):
     assert node_of(tmp_path, address="tcp://localhost:1").store_limit == 64 << 20
     assert node_of(tmp_path, address="tcp://localhost:1", store_limit="3 MiB").store_limit == 3 << 20
+
+
+def test_the_default_lease_outlasts_an_outage_of_2_s_with_time_to_reconnect(tmp_path):
+    node = node_of(tmp_path)
+    assert node.election_min_ns * 9 // 10 - node.heartbeat_ns >= 2200 * MILLISECOND

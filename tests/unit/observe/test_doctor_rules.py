@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 
 import pytest
+from support.fakes.hook_processes import node
 from support.samples.facts import address, row
 
+from raftctl.config import reloading
 from raftctl.observe.doctor import examine, to_finding
 from raftctl.observe.problems import Problem, ProblemCode, Severity
 from raftctl.observe.report import StateReply, StatusReply
@@ -171,3 +173,18 @@ def test_frequent_leader_timeouts_suggest_a_longer_election_min():
     assert '"1000 ms"' in failed(timeouts=["t"] * 3)[0].hint
     too_short, timed_out = failed(timeouts=["t"] * 3, h2=report(writeMeanMs=120.0))
     assert '"1300 ms"' in too_short.hint and '"1300 ms"' in timed_out.hint
+
+
+def test_the_default_timeouts_of_the_previous_release_are_no_difference():
+    previous = {"heartbeat": "100 ms", "election min": "2.6 s", "election max": "2.8 s"}
+    config = node([], 0, "/data")
+    old, new, tuned = (
+        report(host={"settings": settings})
+        for settings in (
+            previous,
+            *map(reloading.shared_settings, (config, config._replace(heartbeat_ns=10**8))),
+        )
+    )
+    assert codes(h1=old, h2=new, h3=new) == []
+    (found,) = failed(h1=old, h2=new, h3=tuned)
+    assert found.code is ProblemCode.SETTING_DIFFERS and '"heartbeat"' in found.text

@@ -235,3 +235,14 @@ def test_p2_an_old_ack_reveals_that_the_lease_expired_during_a_suspend(leader):
     leader.now = Instant(leader.now.boot + 10_000 * MS, leader.now.raw + 10 * MS)
     leader.acknowledge(2)
     assert leader.core.view().lease_end == LONG_AGO
+
+
+def test_a_commit_brings_a_distant_heartbeat_forward_once():
+    leader = Leader(heartbeat_ms=240)
+    leader.propose(1)
+    leader.acknowledge(3)
+    leader.beat()
+    assert [message.commit for message in leader.sent] == [3]
+    leader.beat()
+    leader.beat()
+    assert len(leader.sent) == 1

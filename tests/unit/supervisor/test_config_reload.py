@@ -355,7 +355,7 @@ def test_members_compare_only_the_settings_that_must_agree():
     other = node._replace(name="h2", priority=7, virtual_addresses=(vips[0]._replace(device="eth1"),))
     assert reloading.shared_settings(node) == reloading.shared_settings(other)
     assert reloading.shared_settings(node)["storeLimit"] == "1 MiB"
-    assert set(reloading.shared_settings(NODE._replace(priority=0))) == {
+    assert set(map(str.strip, reloading.shared_settings(NODE._replace(priority=0)))) == {
         "heartbeat",
         "election min",
         "election max",
