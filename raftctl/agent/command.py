@@ -25,7 +25,6 @@ from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO
 
 _VERBS = ("position", "promote", "demote", "save", "follow", "sync")
-_SETUP_STEPS = ("examine", "prepare", "release", "password")
 
 
 class DatabaseSetup(Protocol):
@@ -47,6 +46,7 @@ class DatabaseSetup(Protocol):
 
 class AgentCommand(abc.ABC):
     layout: AgentLayout
+    setup_steps: tuple[str, ...] = ("examine", "prepare", "release", "password")
 
     @abc.abstractmethod
     def start(self, verb: str) -> DatabaseAgent:
@@ -67,7 +67,7 @@ class AgentCommand(abc.ABC):
         """Return the exit status, or raise `RaftctlError`."""
         name = self.layout.AGENT
         verb, *rest = arguments or [""]
-        is_valid = len(rest) == (verb == "follow") if verb in _VERBS else verb in (*_SETUP_STEPS, "serve")
+        is_valid = len(rest) == (verb == "follow") if verb in _VERBS else verb in (*self.setup_steps, "serve")
         if not (is_valid or arguments in (["undo"], ["undo", "primary"])):
             raise UsageError(
                 f"usage: raftctl {name} position | promote | demote | save | follow HOST | undo [primary]"
@@ -82,7 +82,7 @@ class AgentCommand(abc.ABC):
         try:
             self._run(verb, rest)
         except (RaftctlError, OSError) as error:
-            if verb not in _SETUP_STEPS:
+            if verb not in self.setup_steps:
                 print(explain(error), file=sys.stderr)
                 return NO
             cause, hint = (
@@ -96,8 +96,9 @@ class AgentCommand(abc.ABC):
         return f"{self.layout.TITLE} is not prepared for replication; run: raftctl apply"
 
     def _run(self, verb: str, rest: list[str]) -> None:
-        if verb in _SETUP_STEPS:
-            send(self._run_setup(verb, codec.decode(AgentSite, json.loads(rest[0])), *rest[1:]))
+        if verb in self.setup_steps:
+            signal.signal(signal.SIGHUP, lambda *_: None)  # the operator's session may run through the VIP
+            send(self.run_setup(verb, codec.decode(AgentSite, json.loads(rest[0])), *rest[1:]))
         elif verb == "serve":
             self._serve()
             os._exit(DONE)  # a verb must not outlive its supervisor
@@ -109,8 +110,7 @@ class AgentCommand(abc.ABC):
         elif verb != "demote" or not self.layout.is_released():
             raise RaftctlError(self._unprepared)
 
-    def _run_setup(self, step: str, site: AgentSite, farewell: str = "") -> object:
-        signal.signal(signal.SIGHUP, lambda *_: None)  # the operator's session may run through the VIP
+    def run_setup(self, step: str, site: AgentSite, argument: str = "") -> object:
         if step == "password":
             return {"password": self.read_password()}
         host = self.open_setup(site)
@@ -119,7 +119,7 @@ class AgentCommand(abc.ABC):
         if step == "prepare":
             host.prepare()
         else:
-            host.release(Farewell(farewell))
+            host.release(Farewell(argument))
         return {}
 
     def _lock_service(self, mode: int) -> None:

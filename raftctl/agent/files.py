@@ -24,6 +24,8 @@ class AgentLayout(Protocol):
     AGENT: str
     TITLE: str
     PASSWORD_FILE: str
+    SETTINGS_FILES: tuple[str, ...]
+    """The site's files for the database. One in hosts/NAME/ adds to the shared one, and keeps that path."""
     RECIPE_AGENT: str
     """The script of 2.0.0, which a rollback runs again."""
 

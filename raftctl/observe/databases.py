@@ -31,6 +31,7 @@ _COPY_MS = 3000
 _ACTIVITIES = {DatabaseActivity.SAVING: "saving its data", DatabaseActivity.FOLLOWING: "synchronizing"}
 _FINDING_CODES = {
     FindingKind.SETTINGS: ProblemCode.DATABASE_DIFFERS,
+    FindingKind.RESTART: ProblemCode.DATABASE_RESTART_PENDING,
     FindingKind.UNPREPARED: ProblemCode.DATABASE_UNUSABLE,
     FindingKind.UNUSABLE: ProblemCode.DATABASE_UNUSABLE,
     FindingKind.UNHEARD: ProblemCode.DATABASE_UNUSABLE,
@@ -142,7 +143,9 @@ def _describe_activity(database: DatabaseRow) -> str:
 def describe(database: DatabaseRow) -> str:
     """Return the role, the lag and any running copy, such as "replica, 2 s behind"."""
     state = ""
-    if database.role is DatabaseRole.REPLICA and database.synchronous and not database.unfit:
+    if database.is_restored:
+        state = "restored from a backup"
+    elif database.role is DatabaseRole.REPLICA and database.synchronous and not database.unfit:
         state = "synchronous"
     elif database.role is DatabaseRole.REPLICA and database.lag_ms is not None:
         state = f"{_render_lag(database.lag_ms)} behind"
@@ -154,6 +157,8 @@ def describe(database: DatabaseRow) -> str:
 
 def _explain(database: DatabaseRow) -> str:
     """Return why it is unfit, as a phrase that can follow "the database"."""
+    if database.is_restored:
+        return "is restored from a backup"
     if database.unfit is UnfitReason.NO_PRIMARY:
         return "is empty" if database.history == EMPTY else "has data"
     detail = ""
@@ -175,6 +180,8 @@ def describe_loss(
     last = next((row.name for row in members if row.address == summary.primary), "a former member")
     if database.history == EMPTY:
         loss = "is empty, so it lacks all writes"
+    elif database.is_restored:
+        loss = f"is restored from a backup, and lacks all later writes on {last}"
     elif database.lag_offset:
         span = f"about the last {_render_lag(database.lag_ms)} of the" if database.lag_ms else "some"
         loss = f"lacks {span} writes on {last} (its offset is at least {database.lag_offset} behind)"
@@ -231,7 +238,11 @@ def find_problems(
             continue
         effect = "; no other host could take over" if is_alone and database.unfit else ""
         rebuild = _offer_rebuild(name, database) if summary.serving and name != primary else ""
-        if database.error and VerbError.decode(database.error).verb not in covered:
+        if database.is_restored and not database.is_rebuilding:
+            step = "to go on with its data instead of the later writes, run: raftctl promote {0}"
+            step += "; to discard it, run: raftctl rebuild {0}" * summary.serving
+            yield Problem(ProblemCode.DATABASE_RESTORED, name, command=step.format(shlex.quote(name)))
+        elif database.error and VerbError.decode(database.error).verb not in covered:
             yield Problem(ProblemCode.DATABASE_FAILED, name, detail=database.error + effect, command=rebuild)
         elif (database.activity_ms or 0) >= _COPY_MS:
             yield Problem(ProblemCode.DATABASE_COPYING, name, detail=_describe_activity(database) + effect)

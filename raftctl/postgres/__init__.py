@@ -8,6 +8,7 @@
 - `data_directory`, `standby`: the verbs `save` and `follow`
 - `primary`, `losses`, `inspection`: the upkeep of the role and the slots, and the findings for `status`
 - `checks`, `setup`: prepares a host for replication, and reverses that
+- `site_rules`, `site_files`, `restarts`, `reconfiguration`: a site's settings, and their restarts
 - `main`: the agent, which starts as root and continues as postgres
 
 `start.sh` and `demote.sh` are shell scripts, because a boot and the keeper must not depend on Python.

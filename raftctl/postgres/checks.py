@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from raftctl.agent import programs
 from raftctl.agent.files import read_text
@@ -114,20 +114,20 @@ def check_layout(cluster: PgCluster) -> None:
         raise UsageError(f"PostgreSQL would not start again: {error}") from None
 
 
-def check_server(server: PgServer, site: AgentSite) -> None:
-    """Call as postgres. Raises `RaftctlError`."""
+def check_server(server: PgServer, site: AgentSite, replaced: Collection[str] = ()) -> None:
+    """The site's files have the settings `replaced`. Call as postgres. Raises `RaftctlError`."""
     if not server.find_postmaster():
         raise UsageError(
             "PostgreSQL is not running", hint=f"run there: systemctl start {server.cluster.unit}"
         )
-    for cause, hint in _find_refusals(server, site):
+    for cause, hint in _find_refusals(server, site, replaced):
         raise UsageError(cause, hint=hint)
 
 
-def _find_refusals(server: PgServer, site: AgentSite) -> Iterator[tuple[str, str]]:
+def _find_refusals(server: PgServer, site: AgentSite, replaced: Collection[str]) -> Iterator[tuple[str, str]]:
     for sql, (cause, hint) in _REFUSALS.items():
-        yield from ((cause.format(value), hint) for (value,) in server.query(sql))
-    for (listen,) in server.query(_SITE_LISTEN):
+        yield from ((cause.format(value), hint) for (value,) in server.query(sql) if value not in replaced)
+    for (listen,) in () if "listen_addresses" in replaced else server.query(_SITE_LISTEN):
         if missed := find_unheard(listen, site.vips):
             yield f"listen_addresses misses {', '.join(missed)}", "set it to '*', or remove it"
     losses = LossFinder(server).find(with_unlogged=FindingKind.UNLOGGED not in site.accepted)

@@ -46,6 +46,7 @@ kill_all() {
 }
 
 if is_stopped; then
+    rm -f "$data/raftctl.promoting"
     kill_all  # sessions can outlive a main process that was killed
     [ ! -e "$data/postmaster.pid" ] || exit 0
 elif [ -e "$data/standby.signal" ] && [ ! -e "$data/raftctl.promoting" ] &&

@@ -20,7 +20,8 @@ from typing import Callable
 from raftctl.agent.files import read_bytes, read_text
 from raftctl.failover.database.agent_protocol import AgentSite
 from raftctl.failover.database.findings import NAME_LIMIT, DatabaseFinding, FindingKind, summarize
-from raftctl.postgres import libpq, primary, rules, settings
+from raftctl.postgres import libpq, primary, restarts, rules, settings
+from raftctl.postgres.layout import HOST_CONF
 from raftctl.postgres.libpq import PgConnection, QueryError, Rows
 from raftctl.postgres.losses import Found, LossFinder
 from raftctl.postgres.rules import PgState
@@ -46,6 +47,9 @@ _WAL_LIMIT = (
 _WAL_LIMITS = f"select redo_lsn, pg_last_wal_replay_lsn(), {_WAL_LIMIT} from pg_control_checkpoint()"
 _OVERDUE_SLOTS = f"""select slot_name from pg_replication_slots
     where not active and pg_current_wal_lsn() - restart_lsn > {_WAL_LIMIT} order by 1"""
+# The archiver tries again every minute.
+_UNARCHIVED = """select last_failed_wal from pg_stat_archiver
+    where last_failed_time > greatest(last_archived_time, now() - interval '3 min')"""
 _AWAITS_USUAL_NAME = r"select where current_setting('synchronous_standby_names') ~* '\mraftctl\M'"
 # An earlier release has not granted this.
 _SOURCE = """select pg_conf_load_time(), host(inet_server_addr()), host(inet_client_addr())
@@ -59,7 +63,9 @@ _SETTINGS = """select name, reset_val from pg_settings where name !~ '[.]'
         where name ~ '[.]' and setting !~ '^[0-9]+ *[kMGT]?B$' order by lower(name), seqno desc) extensions
     union all select 'pg_hba.conf', string_agg(
         concat_ws(' ', type, database, user_name, address, netmask, auth_method, options), ';')
-    from pg_hba_file_rules"""
+    from pg_hba_file_rules where not line_number <@ coalesce((select setting::int4range from pg_file_settings
+        where name = 'raftctl.host_rules' limit 1), 'empty')"""
+_HOST_SETTINGS = f"select lower(name) from pg_file_settings where sourcefile like '%/{HOST_CONF}'"
 # The value in effect, and the one after the next start.
 _LISTEN = """select current_setting('listen_addresses') union select * from (select setting
     from pg_file_settings where lower(name) = 'listen_addresses' order by seqno desc limit 1) last"""
@@ -164,6 +170,7 @@ class Inspector:
 
     def _check_files(self, found: Found) -> None:
         found[FindingKind.CONF_ERRORS] = [place for (place,) in self._server.query(_CONF_ERRORS)]
+        found[FindingKind.RESTART] = sorted(restarts.find_pending(self._server))
         missed = (
             name for (value,) in self._server.query(_LISTEN) for name in find_unheard(value, self._site.vips)
         )
@@ -197,8 +204,10 @@ class Inspector:
         if version != self._role_version:
             primary.leave_segment(self._server, copies=1)
             primary.update_role(self._server)
+            restarts.drop_note(self._server)
             self._role_version = version
         found[FindingKind.IDLE_SLOTS] = [name for (name,) in self._server.query(_OVERDUE_SLOTS)]
+        found[FindingKind.ARCHIVE] = [name for (name,) in self._server.query(_UNARCHIVED)]
 
     def _read_owners(self) -> SlotOwners:
         try:
@@ -278,8 +287,11 @@ class Inspector:
             version = loaded, addresses, self._server.query("select pg_conf_load_time()")
             # A difference in the files must also end if they are repaired without a reload.
             if version != self._settings_version or found.get(FindingKind.SETTINGS):
+                servers = self._server, source
+                exempt = {name for each in servers for (name,) in each.query(_HOST_SETTINGS)}
                 own, theirs = (
-                    {name: value for name, value in each.query(_SETTINGS)} for each in (self._server, source)
+                    {name: value for name, value in each.query(_SETTINGS) if name.lower() not in exempt}
+                    for each in servers
                 )
                 differing = settings.find_differences(own, theirs, ())
                 hosts = {*addresses, *_find_aliases(self._site.hosts)} if differing else ()

@@ -20,6 +20,10 @@ AGENT = "postgres-agent"
 TITLE = "PostgreSQL"
 USER = "postgres"
 PASSWORD_FILE = "postgres.password"
+SETTINGS_FILES: tuple[str, ...] = ("postgresql.conf", "pg_hba.conf")
+# In conf.d, the server reads these after raftctl.conf, and in this order.
+SITE_CONF = "raftctl.site.conf"
+HOST_CONF = "raftctl.this-host.conf"
 SITE = "/etc/raftctl/postgres.env"
 START_SCRIPT = "/usr/local/lib/raftctl-postgres"
 LOCK = "/run/raftctl-postgres.lock"
@@ -72,6 +76,10 @@ class PgCluster(NamedTuple):
     @property
     def waits_file(self) -> str:
         return f"{self.run_root}/raftctl.conf"
+
+    @property
+    def overrides_file(self) -> str:
+        return f"{self.run_root}/raftctl.options"
 
     @property
     def log_file(self) -> str:

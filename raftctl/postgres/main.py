@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 
@@ -10,9 +11,10 @@ from raftctl.agent.command import AgentCommand
 from raftctl.agent.verbs import DatabaseAgent, explain
 from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall, AgentSite
 from raftctl.failover.database.sync_state import SyncMode, SyncState
-from raftctl.postgres import layout, libpq, primary, setup
+from raftctl.postgres import layout, libpq, primary, restarts, setup
 from raftctl.postgres.inspection import Inspector
-from raftctl.postgres.server import EMPTY, LimitTooLow, PgServer
+from raftctl.postgres.reconfiguration import Reconfiguration
+from raftctl.postgres.server import EMPTY, NeedsRestart, PgServer
 from raftctl.postgres.standby import PgStandby
 from raftctl.postgres.unit import UnitControl
 from raftctl.postgres.waiting import PgWaits
@@ -37,7 +39,9 @@ class PostgresAgent(DatabaseAgent):
 
     def save(self, source: str, *, is_kept: bool, is_rebuild: bool = False) -> str:
         standby = PgStandby(self._server, self._unit, source)
-        return standby.save(self._waits.has_always_waited if is_kept else lambda: False)
+        return standby.save(
+            self._waits.has_always_waited if is_kept else lambda: False, is_rebuild=is_rebuild
+        )
 
     def follow(self, source: str, call: AgentCall, *, may_discard: bool) -> None:
         standby = PgStandby(self._server, self._unit, source, "".join(call.replicas))
@@ -57,7 +61,7 @@ class PostgresAgent(DatabaseAgent):
             return AgentAnswer(call.number)
         if call.verb == "promote":
             self._waits.clear()
-            state = server.promote(call.promotion)
+            state = server.promote(call.promotion, lambda: restarts.lower_limits(server, self._unit))
             primary.leave_segment(server, _SEGMENT_COPIES)
             if state.timeline.number == 2 or not self._inspector:
                 primary.update_role(server)
@@ -66,9 +70,13 @@ class PostgresAgent(DatabaseAgent):
         else:
             try:
                 state = server.read_state()
-            except LimitTooLow:
+            except NeedsRestart:
+                if "hot_standby" in restarts.read_overrides(server):
+                    restarts.override(server, {})
                 self._unit.order("try-restart")
                 raise
+            if state.is_primary and call.is_active:
+                server.accept_restore()
         is_asked = call.poll != self._poll
         self._poll = call.poll
         findings = self._inspector.observe(state, call.site, is_asked=is_asked) if self._inspector else ()
@@ -82,6 +90,16 @@ class PostgresAgent(DatabaseAgent):
 
 class PostgresCommand(AgentCommand):
     layout = layout
+    setup_steps = (*AgentCommand.setup_steps, "review", "hand-over", "configure")
+
+    def run_setup(self, step: str, site: AgentSite, argument: str = "") -> object:
+        if step in AgentCommand.setup_steps:
+            return super().run_setup(step, site, argument)
+        host = Reconfiguration(PgServer(not_none(layout.read_site())), site)
+        if step == "review":
+            return host.review()
+        host.hand_over() if step == "hand-over" else host.configure(json.loads(argument))
+        return {}
 
     def start(self, verb: str) -> PostgresAgent:
         if verb == "serve":

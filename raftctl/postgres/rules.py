@@ -12,7 +12,7 @@ from __future__ import annotations
 import enum
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from raftctl.failover.database.sync_state import SyncMode
@@ -166,6 +166,19 @@ def is_host_file(name: str) -> bool:
     """Return True if an entry of the data directory is not part of the database, such as a TLS key."""
     is_directory = name.startswith("pg_") and "." not in name and name != "pg_log"
     return not (is_directory or name in _DATABASE_FILES or name.startswith("raftctl."))
+
+
+def is_restore(names: Collection[str], *, has_control_file: bool) -> bool:
+    """Return True if a data directory with these entries is being restored, or has been.
+
+    pgBackRest has a backup.manifest there while it works, and writes the control file last.
+
+    >>> is_restore(["base"], has_control_file=False), is_restore([], has_control_file=False)
+    (True, False)
+    """
+    is_backup = "backup_label" in names and "standby.signal" not in names
+    is_marked = "raftctl.restored" in names or "backup.manifest" in names
+    return is_backup or is_marked or (bool(names) and not has_control_file)
 
 
 def merge_settings(*texts: str) -> str:

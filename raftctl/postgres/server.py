@@ -13,12 +13,13 @@ from typing import Callable, Generic, NamedTuple, TypeVar
 
 from raftctl.agent import programs
 from raftctl.agent.files import read_bytes, read_text
+from raftctl.failover.database.rules import RESTORED
 from raftctl.postgres import libpq, rules
 from raftctl.postgres.layout import PLANNED_MS, UNPLANNED_MS, PgCluster
 from raftctl.postgres.libpq import TIMEOUT_S, PgConnection, QueryError, Rows
 from raftctl.postgres.rules import PgState, PgTimeline
 from raftctl.util.errors import RaftctlError
-from raftctl.util.fs import write_atomic
+from raftctl.util.fs import sync_directory, write_atomic
 from raftctl.util.installation import read_resource
 
 T = TypeVar("T")
@@ -58,8 +59,8 @@ class Postmaster(NamedTuple):
     phase: str
 
 
-class LimitTooLow(RaftctlError):
-    """A replica has stopped its replay until it is restarted."""
+class NeedsRestart(RaftctlError):
+    """A replica is of no use until it is restarted."""
 
 
 class DirectoryCache(Generic[T]):
@@ -99,6 +100,9 @@ class PgServer:
         self._lock = threading.RLock()
         self._connection: PgConnection | None = None
         self._system = 0
+        self._restored_pid = 0  # a server that has been seen at the end of its restore
+        self.promotion_marker = f"{self.data}/raftctl.promoting"
+        self._restore_marker = f"{self.data}/raftctl.restored"  # from `start.sh`
         self._timelines = DirectoryCache(_read_timeline)
 
     # --- files and processes
@@ -113,6 +117,17 @@ class PgServer:
     def awaits_copy(self) -> bool:
         """Whether it has been started without data, or a rewind has moved that aside."""
         return os.path.exists(f"{self.data}.new") and not self.has_data
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether the data is from a restore that is under way, or awaits the operator's choice."""
+        names = os.listdir(self.data) if os.path.isdir(self.data) else []
+        return rules.is_restore(names, has_control_file=os.path.exists(f"{self.data}/global/pg_control"))
+
+    def accept_restore(self) -> None:
+        if os.path.exists(self._restore_marker):
+            os.unlink(self._restore_marker)
+            sync_directory(self.data)
 
     def find_postmaster(self) -> Postmaster | None:
         pid, _, _, port, socket, _, _, phase, *_ = (
@@ -212,13 +227,19 @@ class PgServer:
     # --- verbs
 
     def read_state(self) -> PgState:
-        pid = self.require_postmaster().pid
-        ((role, lsn, replayed),) = self.query(_STATE)
-        if not role:
+        with self.locked():
+            pid, _, _, phase = self.require_postmaster()
+            if phase == "standby":
+                raise NeedsRestart("PostgreSQL must restart after an interrupted promotion")
+            ((role, lsn, replayed),) = self.query(_STATE)
+        # At the end of an archive, it keeps running restore_command.
+        if role and os.path.exists(self._restore_marker):
+            self._restored_pid = pid
+        if not role and pid != self._restored_pid:
             raise RaftctlError(f"PostgreSQL {self.cluster.label} is replaying its WAL")
         for name, value in self.read_limits().items() if role == "paused" else ():
             if int(self.query(f"show {name}")[0][0]) < int(value):
-                raise LimitTooLow(f"PostgreSQL must restart to get the primary's {name} = {value}")
+                raise NeedsRestart(f"PostgreSQL must restart to get the primary's {name} = {value}")
         offset = rules.parse_lsn(lsn)
         backlog = max(offset - rules.parse_lsn(replayed or lsn), 0)
         timeline = self._timelines.get(f"{self.data}/pg_wal")
@@ -230,25 +251,30 @@ class PgServer:
 
     def describe(self, state: PgState) -> str:
         """Return the result of `position`."""
+        if state.pid == self._restored_pid and not state.is_primary:
+            restored_ns = os.stat(self._restore_marker).st_mtime_ns
+            return f"replica {RESTORED}{restored_ns:x} {state.offset} pid={state.pid}"
         if not state.is_primary and self.is_empty(state):
             return f"{EMPTY} pid={state.pid}"
         role = "primary" if state.is_primary else "replica"
         return f"{role} {state.timeline.name(os.uname().nodename)} {state.offset} pid={state.pid}"
 
-    def promote(self, promotion: str) -> PgState:
+    def promote(self, promotion: str, prepare: Callable[[], object] = lambda: None) -> PgState:
+        """`prepare` runs last before the promotion, and may carry that out itself."""
         self.require_postmaster()
-        marker = f"{self.data}/raftctl.promoting"
         with self.locked(_PROMOTION_S):
             # A promotion cannot be canceled, so `demote` must know of one that is under way.
-            os.close(os.open(marker, os.O_WRONLY | os.O_CREAT, 0o600))
+            os.close(os.open(self.promotion_marker, os.O_WRONLY | os.O_CREAT, 0o600))
             self._add_comment(f"raftctl promotion {promotion}")
+            prepare()
             # pg_promote(true) would look only every 100 ms.
             self.query("select case when pg_is_in_recovery() then pg_promote(false) end", _PROMOTION_S)
             # After a crash, this server must not take WAL from a successor before its data is saved.
             self.query("alter system set primary_conninfo = ''", _PROMOTION_S)
             self.query("select pg_reload_conf()", _PROMOTION_S)
             self._await_promotion()
-            os.unlink(marker)
+            self.accept_restore()
+            os.unlink(self.promotion_marker)
             return self.read_state()
 
     def _add_comment(self, text: str) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 _LOCAL = re.compile(
     r"(primary_|recovery_|transaction_|huge_page|unix_socket_).*|restore_command|listen_addresses"
     r"|cluster_name|data_directory|(config|hba|ident|external_pid|ssl_cert|ssl_key)_file"
-    r"|dynamic_shared_memory_type"
+    r"|dynamic_shared_memory_type|hot_standby"
 )
 # The value of synchronous_standby_names that raftctl gives a primary.
 _AWAITED = re.compile(r'^FIRST [0-9] \(("[0-9a-f]{16,}",?)+\)$')

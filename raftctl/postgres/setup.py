@@ -14,11 +14,13 @@ from raftctl.agent import programs
 from raftctl.agent.files import read_bytes, read_password_file, read_text, render_stale_drop_in, update
 from raftctl.agent.programs import acting_as, systemctl
 from raftctl.failover.database.agent_protocol import AgentSite, DatabasePlan, Farewell
-from raftctl.postgres import checks, layout, primary
+from raftctl.postgres import checks, layout, primary, restarts
 from raftctl.postgres.data_directory import AUTO_CONF, remove
 from raftctl.postgres.layout import START_SCRIPT, USER
 from raftctl.postgres.libpq import quote
+from raftctl.postgres.reconfiguration import read_texts
 from raftctl.postgres.server import PgServer
+from raftctl.postgres.site_files import SiteFiles
 from raftctl.postgres.unit import UNIT_TIMEOUT_S
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.fs import write_atomic
@@ -97,12 +99,15 @@ class HostSetup:
     def examine(self) -> DatabasePlan:
         cluster = self._cluster
         files = self._plan_files()
+        settings = None if self._prepared else self._open_settings()
         plan = DatabasePlan(f"PostgreSQL {cluster.label}", cluster.unit, is_prepared=bool(self._prepared))
         with acting_as(USER):
             if cluster != self._prepared:
                 checks.check_layout(cluster)
-            if not (self._prepared or self._is_stale):
-                checks.check_server(self._server, self._site)
+            if settings and settings.find_writes():
+                settings.check(self._site.vips)
+            if settings and not self._is_stale:
+                checks.check_server(self._server, self._site, settings.names)
                 state = self._server.read_state()
                 size = self._server.query(
                     "select sum(pg_database_size(oid)) from pg_database", UNIT_TIMEOUT_S
@@ -117,6 +122,11 @@ class HostSetup:
         rule = "".join(_OWN_RULE.findall(files[self._hba][0])).split()
         shared = {"major version": cluster.version, "port": cluster.port, '"network"': "".join(rule[3:4])}
         return plan._replace(writes=tuple(writes), shared=shared)
+
+    def _open_settings(self) -> SiteFiles:
+        texts = read_texts(self._site)
+        with acting_as(USER):
+            return SiteFiles(self._server, texts)
 
     def _plan_files(self) -> dict[str, tuple[str, int]]:
         """Return the path of each file of postgres that replication needs → its text and mode."""
@@ -172,14 +182,19 @@ class HostSetup:
             self._install()
             systemctl("try-reload-or-restart", plan.unit)
         else:
+            settings = self._open_settings()
             with acting_as(USER):
                 update(self._origin, "" if plan.is_writable else _STALE if self._is_stale else _STANDBY)
                 if plan.is_writable:  # a former replica may still name its source
                     self._server.query("alter system set primary_conninfo = ''")
+                before = settings.install()
             try:
+                self._lower_limits()
                 self._install()
                 self._restart(is_in_use=plan.is_writable and plan.size > 0)
             except BaseException:
+                with acting_as(USER):
+                    settings.install(before)
                 self.release(Farewell.AS_BEFORE)
                 raise
         update(layout.SITE, self._cluster.site_line)
@@ -189,6 +204,13 @@ class HostSetup:
                 primary.update_role(self._server)
         if state:
             self._resume_waiting()
+
+    def _lower_limits(self) -> None:
+        """Only a primary can start with lower ones, and this is its last chance."""
+        with acting_as(USER):
+            is_lower = _OPTION not in read_text(self._control_file) and restarts.find_lower(self._server)
+        if is_lower and self.is_primary():
+            self._start("restart")
 
     def _install(self) -> None:
         files = self._plan_files()

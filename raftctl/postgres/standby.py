@@ -64,8 +64,9 @@ class PgStandby:
             int(self._ask(_SIZE)[0][0]) if with_size else 0,
         )
 
-    def save(self, is_unconfirmed: Callable[[], bool]) -> str:
+    def save(self, is_unconfirmed: Callable[[], bool], *, is_rebuild: bool = False) -> str:
         """Return the path of the copy, or `NOTHING_SAVED` if no client was told of a commit in it."""
+        self._keep_restore(is_rebuild=is_rebuild)
         if self._server.awaits_copy or (self._host and self._has_no_own_writes()):
             return NOTHING_SAVED
         try:
@@ -110,6 +111,7 @@ class PgStandby:
 
     def follow(self, *, may_discard: bool, is_rebuild: bool = False) -> None:
         server = self._server
+        self._keep_restore(is_rebuild=is_rebuild)
         if not server.has_data or (is_rebuild and may_discard):
             return self._copy(is_rebuild=is_rebuild)
         self._directory.tidy()
@@ -127,6 +129,12 @@ class PgStandby:
         if method is FollowMethod.COPY or not self._stream(local, source):
             return self._copy()
         return None
+
+    def _keep_restore(self, *, is_rebuild: bool = False) -> None:
+        if not is_rebuild and self._server.is_restored:
+            raise RaftctlError(
+                f"{self._server.data} is being restored, or is incomplete, so it is not replaced"
+            )
 
     def _stream(self, before: PgState, source: PgSource) -> bool:
         """Point the server at the primary. Return False if it needs a copy instead."""
@@ -167,7 +175,9 @@ class PgStandby:
             raise
 
     def _copy(self, *, is_rebuild: bool = False) -> None:
+        had_data = self._server.has_data
         self._fetch_copy()
+        self._keep_restore(is_rebuild=is_rebuild and had_data)  # which may have begun during the copy
         with self._unit.held():
             self._server.stop()
             if is_rebuild:  # it has streamed past the copy, and may have those writes alone by now

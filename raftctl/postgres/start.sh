@@ -13,6 +13,19 @@ data=$2
 # A start without data asks for a copy. Until then, an operator may be restoring a backup.
 [ "$(ls -A "$data")" ] || mkdir -p "$data.new"
 [ -e "$data/PG_VERSION" ]
+
+# A restore keeps its settings until it has ended, and raftctl keeps its result until the operator chooses.
+signal=$data/recovery.signal
+is_restore=
+# shellcheck disable=SC3013  # dash has -nt
+if [ -e "$signal" ] && { [ -e "$data/backup_label" ] || [ "$signal" -nt "$data/global/pg_control" ]; }; then
+    echo begun > "$signal"
+    is_restore=1
+fi
+if [ "$is_restore" ] || { [ -e "$data/backup_label" ] && [ ! -e "$data/standby.signal" ]; }; then
+    : > "$data/raftctl.restored"
+    sync --file-system "$data"
+fi
 : > "$data/standby.signal"
 [ "$1" = -D ] || exit 0
 [ ! -d /run/postgresql ] || : > /run/postgresql/raftctl.conf  # whom commits waited for
@@ -24,14 +37,8 @@ for limit in $(echo "$control" | sed -n 's/xact/transaction/; s/^\(max_[a-z_]*\)
     [ "$("$bin/postgres" -C "${limit%=*}" "$@")" -ge "${limit#*=}" ] || set -- "$@" -c "$limit"
 done
 
-# A restore keeps its settings until it has ended. The signal's content marks one that has begun.
-signal=$data/recovery.signal
-# shellcheck disable=SC3013  # dash has -nt
-if [ -e "$signal" ] && { [ -e "$data/backup_label" ] || [ "$signal" -nt "$data/global/pg_control" ]; }; then
-    echo begun > "$signal"
-    sync "$signal"
-elif ! { [ -s "$signal" ] && echo "$control" | grep -q '^Database cluster state:.* recovery$'; }; then
-    # Otherwise only the agent chooses where WAL comes from, and when replay ends.
+if [ ! "$is_restore" ] && ! { [ -s "$signal" ] && echo "$control" | grep -q 'cluster state:.* recovery$'; }; then
+    # Only the agent chooses where WAL comes from, and when replay ends.
     rm -f "$signal"
     for name in restore_command recovery_target recovery_target_lsn recovery_target_name \
         recovery_target_time recovery_target_xid; do
@@ -39,4 +46,8 @@ elif ! { [ -s "$signal" ] && echo "$control" | grep -q '^Database cluster state:
     done
     set -- "$@" -c recovery_target_timeline=latest
 fi
-exec "$bin/postgres" "$@" -c hot_standby=on -c wal_log_hints=on
+set -- "$@" -c hot_standby=on -c wal_log_hints=on
+if [ -e /run/postgresql/raftctl.options ]; then
+    while IFS= read -r option; do set -- "$@" -c "$option"; done < /run/postgresql/raftctl.options
+fi
+exec "$bin/postgres" "$@"

@@ -15,6 +15,7 @@ from raftctl.agent.files import STALE_FILE, UNITS, read_bytes, read_text
 AGENT = "redis-agent"
 TITLE = "Redis"
 PASSWORD_FILE = "redis.password"
+SETTINGS_FILES: tuple[str, ...] = ()
 RECIPE_AGENT = f"/etc/raftctl/{AGENT}"
 TRIM_SCRIPT = "/usr/local/lib/raftctl-redis"
 PRODUCTS = ("redis", "valkey")

@@ -39,7 +39,7 @@ def _confirm(status: StatusReply, options: argparse.Namespace) -> str:
     row = find_member(status.members, options.name)
     if not (row and row.database and status.replication) or row.database.role is DatabaseRole.DOWN:
         return ""
-    if status.pause or any(map(_is_active, status.members)):
+    if status.pause or (any(map(_is_active, status.members)) and not row.database.is_restored):
         return ""
     for label, text in summary.database_notes(status.members):
         output.report(f"{label}: {text}")

@@ -128,13 +128,14 @@ class _Deployment:
             self._connect()
             facts = self._survey()
             if self._options.rollback:
-                steps = self._plan_rollback(facts, plan.choose_rollback(facts))
+                hosts = plan.choose_rollback(facts)
+                steps = self._plan_rollback(facts, hosts)
             else:
                 secrets = self._secret.choose(facts, rotates=self._options.rotate_secret)
                 self._choose_password(facts)
         if self._options.rollback:
             with _adding(_REPEAT):
-                self._perform(steps)
+                self._perform_in_rounds(steps, lambda: self._plan_rollback(self._survey(), hosts))
             output.report(f"a rollback leaves the edit in {self._site.path}; undo it before the next deploy")
         else:
             self._deploy(facts, secrets[0])
@@ -234,14 +235,17 @@ class _Deployment:
             plan.check_quorum(facts, steps)
             self._secret.save()
             self._save_password()
+
+        def plan_again() -> list[DeployStep]:
+            return plan.plan_deployment(self._survey(), self._check(stages), site.digest)
+
         upgrades = [index for index, step in enumerate(steps) if step.kind is StepKind.UPGRADE]
         if upgrades and not self._options.dry_run:
             with _adding(_REPEAT):
                 self._perform(steps[: upgrades[-1] + 1])
-                facts = self._survey()
-                steps = plan.plan_deployment(facts, self._check(stages), site.digest)
+                steps = plan_again()
         try:
-            self._perform(steps)
+            self._perform_in_rounds(steps, plan_again)
         except OutcomeUnknown as error:
             raise OutcomeUnknown(str(error), outcome=_REPEAT) from None
         except RaftctlError as error:
@@ -261,7 +265,7 @@ class _Deployment:
             output.report(f"cannot roll back: {obstacle}")
             return retry
         with _adding(f"before that, {error}; to finish the rollback, add --rollback"):
-            self._perform(steps)
+            self._perform_in_rounds(steps, lambda: self._plan_rollback(self._survey(), hosts))
         return f"the previous files were restored on {', '.join(hosts)}"
 
     def _plan_rollback(self, facts: AllFacts, hosts: Sequence[str]) -> list[DeployStep]:
@@ -269,6 +273,14 @@ class _Deployment:
         steps = plan.plan_rollback(facts, changes)
         plan.check_quorum(facts, steps)
         return steps
+
+    def _perform_in_rounds(self, steps: list[DeployStep], plan_again: Callable[[], list[DeployStep]]) -> None:
+        """Plan again after the databases' switchover. The replicas can lower a limit only then."""
+        moves = [index for index, step in enumerate(steps) if step.kind is StepKind.CONFIGURE and step.moves]
+        if moves and not self._options.dry_run:
+            self._perform(steps[: moves[-1] + 1])
+            steps = plan_again()
+        self._perform(steps)
 
     def _perform(self, steps: Sequence[DeployStep]) -> None:
         for step in steps:

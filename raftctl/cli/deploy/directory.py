@@ -84,6 +84,13 @@ def read_directory(path: str, added: dict[str, SiteFile] | None = None) -> SiteD
     )
 
 
+def list_settings_files(node: NodeConfig) -> list[str]:
+    """Return the names in /etc/raftctl that the settings of the node's database may have."""
+    layout = node.replication.builtin if node.replication else None
+    names = layout.SETTINGS_FILES if layout else ()
+    return [*names, *(f"{_HOSTS}{node.address.host}/{name}" for name in names)]
+
+
 def _lacks_password(node: NodeConfig, files: dict[str, SiteFile]) -> str:
     layout = node.replication.builtin if node.replication else None
     return layout.AGENT if layout and not {layout.PASSWORD_FILE, layout.AGENT} & files.keys() else ""
@@ -121,9 +128,11 @@ def _choose_files(
     prefix = f"{_HOSTS}{host}/"
     prefix = next((name[: len(prefix)] for name in found if name.lower().startswith(prefix)), prefix)
     own = {name.removeprefix(prefix): file for name, file in found.items() if name.startswith(prefix)}
-    files = {**{name: file for name, file in found.items() if not name.startswith(_HOSTS)}, **own}
     config = os.path.join(top, prefix if CONFIG in own else "", CONFIG)
     node = load_elsewhere(config, own_address.assume(host)).nodes[0]
+    for name in own.keys() & list_settings_files(node):
+        own[f"{_HOSTS}{host}/{name}"] = own.pop(name)
+    files = {**{name: file for name, file in found.items() if not name.startswith(_HOSTS)}, **own}
     if node.priority:
         return node, files, b""
     needed = {name: files[name] for name in (*own, *_find_named(node, files))}

@@ -18,7 +18,14 @@ from raftctl.cli.deploy.comparison import CurrentHost, WantedFiles, WantedSettin
 from raftctl.cli.deploy.directory import ETC
 from raftctl.cli.deploy.host_state import HostProgram
 from raftctl.cli.deploy.messages import CONFIG, HostChange, SiteFile, Stage
-from raftctl.cli.install import added_hazards, apply, database_setup, old_releases, svcinstall
+from raftctl.cli.install import (
+    added_hazards,
+    apply,
+    database_settings,
+    database_setup,
+    old_releases,
+    svcinstall,
+)
 from raftctl.cli.install.systemd_host import BOOTED, SystemdHost, call_systemctl
 from raftctl.cli.install.unit_file import Overrides
 from raftctl.config import installed_unit
@@ -109,7 +116,8 @@ def _add_database(change: HostChange, node: NodeConfig, status: StatusReply | No
     if not database_setup.uses_builtin(node):
         return change
     plan = builtin.examine(node)
-    return change._replace(database=plan, applies=change.applies or bool(plan.writes))
+    settings = database_settings.plan(node, status)
+    return change._replace(database=plan, settings=settings, applies=change.applies or bool(plan.writes))
 
 
 def _read_host(
@@ -188,6 +196,8 @@ def _staging(files: dict[str, SiteFile], removes: Sequence[str]) -> Iterator[Non
     shutil.rmtree(_STAGED, ignore_errors=True)  # left by a power loss
     os.mkdir(_STAGED, 0o700)
     try:
+        for name in removes:  # or a link to its directory would show it
+            make_parents(os.path.join(_STAGED, name))
         for name, file in files.items():
             path = os.path.join(_STAGED, name)
             make_parents(path)

@@ -17,12 +17,12 @@ from typing import Callable
 from raftctl import actions
 from raftctl.cli import output
 from raftctl.cli.deploy import bootstrap, host_state
-from raftctl.cli.deploy.directory import ETC
+from raftctl.cli.deploy.directory import ETC, list_settings_files
 from raftctl.cli.deploy.host_check import SYSTEMD, StagedFiles, find_running
 from raftctl.cli.deploy.host_state import ask_status, entry_of, read_record, write_record
 from raftctl.cli.deploy.messages import CONFIG, CommandMessage, Conclude, SiteFile, StepKind, read_message
 from raftctl.cli.deploy.reverts import HISTORY_LIMIT
-from raftctl.cli.install import database_setup, dropin_files, pyz, rolling_restart
+from raftctl.cli.install import database_settings, database_setup, dropin_files, pyz, rolling_restart
 from raftctl.cli.install.systemd_host import remove_file, run_systemctl, write_file
 from raftctl.cli.install.unit_file import Overrides
 from raftctl.cli.waiting import poll
@@ -160,6 +160,8 @@ class StepRunner:
             StepKind.SAVE: self._save,
             StepKind.UPGRADE: lambda: self._update(with_files=False),
             StepKind.DETACH: lambda: _detach_primary(self._staged.loaded.nodes[0]),
+            StepKind.RELOAD: self._configure,
+            StepKind.CONFIGURE: self._configure,
             StepKind.TRY: self._try,
             StepKind.CONFIRM: self._confirm,
             StepKind.MOVE: lambda: self._move(target),
@@ -303,6 +305,18 @@ class StepRunner:
             return bool(status.state.leader or not status.members or status.resources.frozen)
 
         return ask_status() is not None and not _wait_until(has_stake, _ELECTION_S)
+
+    def _configure(self) -> None:
+        """Put the database's settings into effect, ahead of the other files."""
+        staged = self._staged
+        node = staged.loaded.nodes[0]
+        names = list_settings_files(node)
+        self._write_files({name: file for name, file in staged.files.items() if name in names})
+        for name in {*names} & {*staged.change.removes}:
+            remove_file(os.path.join(ETC, name))
+        status = ask_status()
+        found = database_settings.plan(node, status)
+        database_settings.apply(node, found, host_state.find_daemon() if status else None)
 
     def _try(self) -> None:
         staged = self._staged

@@ -6,7 +6,7 @@ import enum
 import json
 from typing import NamedTuple, Optional, Union
 
-from raftctl.failover.database.agent_protocol import DatabasePlan
+from raftctl.failover.database.agent_protocol import DatabasePlan, SettingsPlan
 from raftctl.util import codec
 
 CONFIG = "config.json"
@@ -66,6 +66,7 @@ class HostChange(NamedTuple):
     drops_database: bool = False
     releases_database: bool = False  # and its agent is built in, so this host's database would change
     database: Optional[DatabasePlan] = None  # with a built-in agent
+    settings: SettingsPlan = SettingsPlan()  # those of that database
     reverts: tuple[str, ...] = ()  # the keys and files in which another operator's change would be undone
     last_operator: str = ""
     vip_problem: str = ""  # why this server could not hold a VIP that is new to it
@@ -85,6 +86,8 @@ class StepKind(enum.Enum):
     SAVE = "", "saving the previous files"
     DETACH = "", "releasing the primary from its replicas"
     UPGRADE = "would upgrade raftctl", "upgrading raftctl"
+    RELOAD = "would reload the database's settings", "reloading the database's settings"
+    CONFIGURE = "would restart the database", "restarting the database"
     TRY = "would try the change", "trying the change"
     START = "would start raftctl", "starting raftctl"
     APPLY = "would apply the change", "applying the change"

@@ -40,12 +40,13 @@ class DeployStep(NamedTuple):
     moves: bool = False
     target: str = ""
     is_sole: bool = False
+    purpose: str = ""
 
     @property
     def cost(self) -> str:
         """The end of the line that announces the step."""
         effect = "an outage unless a standby becomes ready" if self.is_sole else "a switchover"
-        return f", with {effect}" if self.moves else ""
+        return self.purpose + (f", with {effect}" if self.moves else "")
 
 
 def check_membership(facts: AllFacts, listed: Sequence[str]) -> None:
@@ -136,7 +137,7 @@ def plan_deployment(facts: AllFacts, changes: AllChanges, deployment: str) -> li
     """Return the steps that deploy the directory with the digest `deployment`.
 
     The active host goes first, so that an addition is tested before a standby depends on it, but restarts
-    last, so that the resources move once. After the steps of the kind UPGRADE, another host is active, so the
+    last, so that the resources move once. After UPGRADE or CONFIGURE, another host is active, so the
     rest is only a forecast.
     """
     active = _find_active(facts)
@@ -145,7 +146,10 @@ def plan_deployment(facts: AllFacts, changes: AllChanges, deployment: str) -> li
     standbys = [host for host in facts if host not in (*active, *stopped)]
     has_trial = any(changes[host].has_trial and not facts[host].is_paused for host in active)
     steps = [DeployStep(StepKind.SAVE, tuple(saving))]
-    if has_trial and any(changes[host].upgrades for host in active):
+    settings = _plan_settings(changes)
+    if (has_trial and any(changes[host].upgrades for host in active)) or (
+        settings and any(each.upgrades for each in changes.values())
+    ):
         # An old daemon may not understand the new file, and a restart would skip the trial.
         steps.append(DeployStep(StepKind.START, tuple(stopped)))
         upgrading = [host for host in (*standbys, *active) if changes[host].upgrades]
@@ -159,13 +163,25 @@ def plan_deployment(facts: AllFacts, changes: AllChanges, deployment: str) -> li
         and not changes[host].upgrades
         and (not changes[host].restarts or ((has_trial or facts[host].is_open) and _is_ours(changes[host])))
     ]
-    steps += [DeployStep(StepKind.TRY, tuple(first)), DeployStep(StepKind.START, tuple(stopped))]
+    steps += [*settings, DeployStep(StepKind.TRY, tuple(first)), DeployStep(StepKind.START, tuple(stopped))]
     steps += [_detach(active, changes), *_update(standbys, facts, changes)]
     if any(changes[host].ran_before for host in standbys):  # the trial has had to wait for their copies
         steps.append(DeployStep(StepKind.CONFIRM, tuple(first)))
     steps += _update([host for host in active if host not in first or changes[host].restarts], facts, changes)
     finishing = [host for host in facts if host in saving or facts[host].is_open or changes[host].removes]
     return [step for step in (*steps, DeployStep(StepKind.FINISH, tuple(finishing))) if step.hosts]
+
+
+def _plan_settings(changes: AllChanges) -> list[DeployStep]:
+    """The replicas restart one at a time, and the primary last."""
+    plans = {host: change.settings for host, change in changes.items()}
+    reloading = tuple(host for host, each in plans.items() if each.writes and not each.restarts)
+    restarts = [
+        DeployStep(StepKind.CONFIGURE, (host,), each.is_primary, purpose=f" for {', '.join(each.restarts)}")
+        for host, each in sorted(plans.items(), key=lambda item: item[1].is_primary)
+        if each.restarts
+    ]
+    return [step for step in (DeployStep(StepKind.RELOAD, reloading), *restarts) if step.hosts]
 
 
 def _detach(active: Sequence[str], changes: AllChanges) -> DeployStep:
@@ -239,6 +255,7 @@ def plan_rollback(facts: AllFacts, changes: AllChanges) -> list[DeployStep]:
         raise RaftctlError("the cluster is paused, so no unit can be released; first run: raftctl resume")
     twins = [host for host in reviving if set(changes[host].ran_before) == shared]
     steps = [
+        *_plan_settings(changes),
         DeployStep(StepKind.START, tuple(stopped)),
         _detach(active, changes),
         *_update(standbys, facts, changes),

@@ -1,4 +1,7 @@
-"""Handles `raftctl promote`: an operator can choose a database while none is the primary (P10). Pure."""
+"""Handles `raftctl promote`: an operator can choose a database while none is the primary (P10). Pure.
+
+A restored one can be chosen at any time. The caller then asks for a switchover, which waits for no position.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +101,7 @@ class OperatorChoices(NodeRequestHandler):
         frame = self._exchange.heard.get(instance)
         if fitness.context.is_paused:
             return Refusal(RefusalReason.PAUSED)
-        if fitness.context.is_holding:
+        if fitness.context.is_holding and not (report and report.position.is_restored and frame):
             return Refusal(RefusalReason.PRIMARY_RUNNING, self._core.name(self._own), name)
         if report is None:
             return Refusal(RefusalReason.NO_DATABASE, name)

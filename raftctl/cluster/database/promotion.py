@@ -197,14 +197,16 @@ class Promotions:
         context = self.fitness.context
         stored = self.store.current
         has_expired = self.choices.has_expired(now)
-        if context.is_holding and self._is_nominated:
+        if has_expired and self.is_serving:
+            self._sampler.amend(now, stored._replace(chosen="", chosen_history=""))
+        elif has_expired and not context.is_holding:
+            self.store.write(now, stored._replace(chosen="", chosen_history=""))
+        elif context.is_holding and self._is_nominated:
             is_polled = context.report.state in (State.STARTING, State.RUNNING)
             # The lists go first, because commits may be waiting, and a sample waits for any other write.
             again = self._watch_replicas(now)
             due = self._sampler.advance(now, self._core.term, context.record, is_polled=is_polled)
             return min(filter(None, (again, due)), default=None)
-        if has_expired:
-            self.store.write(now, stored._replace(chosen="", chosen_history=""))
         elif self.fitness.primary != stored:
             self.store.write(now, self.fitness.primary)  # the host of an emergency start may fall silent
         elif not self.store.is_pending and self._is_abandoned(now):
@@ -284,6 +286,8 @@ class Promotions:
         Return the wait while it lasts, and then the successor or why there is none. A switchover that
         `is_optional` is refused if it would lose anything, or would wait for the successor's replay.
         """
+        if to and to == self.store.current.chosen:
+            return to
         is_stranded = self.fitness.context.is_stranded
         if wait is None:
             until = now.plus(_STRANDED_NS if is_stranded else CATCH_UP_NS)

@@ -117,7 +117,7 @@ class PrimarySampler:
             if not (is_optional or stored.term) and len(stored.samples) > 1:
                 self._store.write(now, stored._replace(samples=stored.samples[-1:]))
             return
-        if report.is_final and report.position.is_known:
+        if report.is_final and report.position.is_known and not report.position.is_restored:
             primary = self._sample(now, report.position, record)
             # A database that has restarted since its last sample may have less than that.
             if is_complete(primary, report.position):

@@ -9,7 +9,7 @@ from raftctl.failover.database.findings import DatabaseFinding, FindingKind
 
 
 class AgentSite(NamedTuple):
-    """What an agent must know of the configuration. Only the steps of its setup get the last four fields."""
+    """What an agent must know of the configuration. Only the steps of its setup get the last five fields."""
 
     vips: tuple[str, ...] = ()
     hosts: tuple[str, ...] = ()
@@ -18,6 +18,7 @@ class AgentSite(NamedTuple):
     password_file: str = ""
     cluster: str = ""
     network: str = ""
+    host: str = ""
 
 
 class AgentCall(NamedTuple):
@@ -32,6 +33,7 @@ class AgentCall(NamedTuple):
     is_extended: bool = False
     replicas: tuple[str, ...] = ()
     is_rebuild: bool = False
+    is_active: bool = False  # this host runs the resources, also in a pause
 
 
 class AgentAnswer(NamedTuple):
@@ -55,6 +57,15 @@ class DatabasePlan(NamedTuple):
     writes: tuple[str, ...] = ()
     shared: dict[str, str] = {}  # noqa: RUF012 (never modified)
     """The facts that must be equal on all servers."""
+
+
+class SettingsPlan(NamedTuple):
+    """What a site's settings would change. `restarts` has the present value of each that needs a restart."""
+
+    writes: tuple[str, ...] = ()
+    restarts: dict[str, str] = {}  # noqa: RUF012 (never modified)
+    is_restart_new: bool = False  # it is the `writes` that make one necessary
+    is_primary: bool = False
 
 
 class Farewell(enum.Enum):

@@ -23,6 +23,8 @@ class FindingKind(enum.Enum):
     UNUSABLE = "unusable_databases"
     UNHEARD = "unheard_addresses"
     CONF_ERRORS = "configuration_errors"
+    RESTART = "pending_restart"
+    ARCHIVE = "archive_failures"
     USERS = "users"
     COMMANDS = "commands"
 
@@ -56,6 +58,14 @@ _WORDING = {
         "PostgreSQL can neither reload nor start, because of an error in {}",
         "fix it now; as a primary, it could not stop waiting for a replica that fails",
     ),
+    FindingKind.RESTART: (
+        "a new value of {} awaits a restart of the database",
+        "run raftctl deploy with your directory, or else raftctl apply on each server",
+    ),
+    FindingKind.ARCHIVE: (
+        "archive_command fails for {}, so WAL piles up, and backups are incomplete",
+        "its log in /var/log/postgresql says why",
+    ),
     FindingKind.USERS: (
         "a switchover would lock out the users {}, which are not as on the primary{host}",
         "run ACL SETUSER on each server, and then ACL SAVE or CONFIG REWRITE",
@@ -70,7 +80,7 @@ _WORDING = {
     ),
     FindingKind.UNHEARD: (
         "listen_addresses misses {}",
-        "set it to '*', and restart PostgreSQL, each server while it is a replica",
+        "set it to '*' in the postgresql.conf of your directory, and deploy",
     ),
 }
 

@@ -58,6 +58,8 @@ def choose_step(
     is_down = position.role is DatabaseRole.DOWN
     if is_down and not (data.is_copying or data.is_rebuilding):
         return FollowStep.NOTHING  # an operator may have stopped the database, and `follow` would start it
+    if position.is_restored and not data.is_rebuilding:
+        return FollowStep.NOTHING
     may_discard = (
         position.history == rules.EMPTY
         or primary.promotion in (data.saved_for, data.needless_for)

@@ -29,6 +29,8 @@ from raftctl.failover.database.sync_state import SyncMode, SyncState
 # In place of a history: the database has data but has forgotten its position, or it has no data.
 UNKNOWN = "unknown"
 EMPTY = "empty"
+# A history that begins with this is of a restored database. Only an operator has it promoted or replaced.
+RESTORED = "restored-"
 
 _LINE = re.compile(
     r"(?:(primary|replica) (?!unknown |empty )([!-~]{1,128}) ([0-9]{1,20})|replica (unknown|empty))"
@@ -56,6 +58,10 @@ class DataPosition(NamedTuple):
     @property
     def is_known(self) -> bool:
         return self.history not in (UNKNOWN, EMPTY)
+
+    @property
+    def is_restored(self) -> bool:
+        return self.history.startswith(RESTORED)
 
 
 class DataSample(NamedTuple):
@@ -354,7 +360,7 @@ def find_distrust(primary: PrimaryRecord, host: str) -> UnfitReason | None:
 
 def _is_continuation(primary: PrimaryRecord, host: str, position: DataPosition) -> bool:
     """Return True if `host` is the last primary, but its position cannot be compared with the samples."""
-    if host != primary.host:
+    if host != primary.host or position.is_restored:
         return False
     if position.history == EMPTY:
         return primary.nominated == EMPTY and not primary.term
@@ -396,7 +402,9 @@ def may_be_first(position: DataPosition, others: list[DataPosition]) -> bool:
         is_older = other.offset <= position.offset or position.role is DatabaseRole.PRIMARY
         return other.history == EMPTY or (is_copy and is_older)
 
-    return position.role is not DatabaseRole.DOWN and all(map(is_covered, others))
+    return (
+        position.role is not DatabaseRole.DOWN and not position.is_restored and all(map(is_covered, others))
+    )
 
 
 def rank_data(primary: PrimaryRecord, host: str, position: DataPosition) -> tuple[int, int]:

@@ -10,7 +10,7 @@ from typing import Any
 from raftctl.agent.files import AgentLayout
 from raftctl.config import builtin_agents
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.database.agent_protocol import AgentSite, DatabasePlan, Farewell
+from raftctl.failover.database.agent_protocol import AgentSite, DatabasePlan, Farewell, SettingsPlan
 from raftctl.failover.database.findings import LOSSES
 from raftctl.failover.model import Script
 from raftctl.util import codec
@@ -57,7 +57,7 @@ def _run_step(layout: AgentLayout, step: str, site: AgentSite, limit_s: float, *
     return reply
 
 
-def _run_configured(step: str, node: NodeConfig, limit_s: float) -> dict[str, Any]:
+def _run_configured(step: str, node: NodeConfig, limit_s: float, *rest: str) -> dict[str, Any]:
     replication = not_none(node.replication)
     layout = not_none(replication.builtin)
     other = builtin_agents.find_prepared(node.service_name)
@@ -71,8 +71,9 @@ def _run_configured(step: str, node: NodeConfig, limit_s: float) -> dict[str, An
         password_file=os.path.join(os.path.dirname(replication.agent.argv[0]), layout.PASSWORD_FILE),
         cluster=replication.cluster,
         network=replication.network,
+        host=node.address.host,
     )
-    return _run_step(layout, step, site, limit_s)
+    return _run_step(layout, step, site, limit_s, *rest)
 
 
 def examine(node: NodeConfig) -> DatabasePlan:
@@ -81,6 +82,22 @@ def examine(node: NodeConfig) -> DatabasePlan:
 
 def prepare(node: NodeConfig) -> None:
     _run_configured("prepare", node, _CHANGE_S)
+
+
+def review_settings(node: NodeConfig) -> SettingsPlan:
+    """The plan is empty if the host is not prepared yet, because `prepare` then installs the settings."""
+    layout = node.replication and node.replication.builtin
+    if not (layout and layout.SETTINGS_FILES and layout.read_site()):
+        return SettingsPlan()
+    return codec.decode(SettingsPlan, _run_configured("review", node, _EXAMINE_S))
+
+
+def hand_over(node: NodeConfig) -> None:
+    _run_configured("hand-over", node, _CHANGE_S)
+
+
+def configure(node: NodeConfig, restarts: dict[str, str]) -> None:
+    _run_configured("configure", node, _CHANGE_S, json.dumps(restarts))
 
 
 def find_installed() -> AgentLayout | None:

@@ -248,6 +248,7 @@ class DatabaseDriver(Driver):
                 site,
                 True,
                 run.replicas,
+                is_active=self.scheduler.phase is DatabasePhase.PRIMARY,
             )
             make = functools.partial(
                 ResidentCall,

@@ -1574,8 +1574,8 @@ MUTANTS = (
     Mutant(
         "choice_never_expires",
         "cluster/database/promotion.py",
-        "if has_expired:",
-        "if False:",
+        "elif has_expired and not context.is_holding:",
+        "elif False:",
         ("unit cluster/database/manual_promotion",),
     ),
     Mutant(
@@ -1588,8 +1588,8 @@ MUTANTS = (
     Mutant(
         "choice_is_accepted_beside_a_primary",
         "cluster/database/manual_promotion.py",
-        "if fitness.context.is_holding: return Refusal",
-        "if False: return Refusal",
+        "if fitness.context.is_holding and not (report",
+        "if False and not (report",
         ("unit cluster/database/manual_promotion",),
     ),
     Mutant(

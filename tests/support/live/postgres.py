@@ -213,7 +213,7 @@ class Unit:
 
     def _is_ready(self):
         words = read_text(f"{self._host.data}/postmaster.pid").split()
-        return words[:1] == [str(self.process.pid)] and words[-1] == "ready"
+        return words[:1] == [str(self.process.pid)] and words[-1] in ("ready", "standby")
 
 
 class ServingAgent:

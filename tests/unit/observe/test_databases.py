@@ -301,6 +301,8 @@ def test_p10_the_alert_for_a_single_copy_waits_only_for_a_planned_change(primary
 # --- the findings of a built-in agent
 
 FINDING_CODES = {
+    FindingKind.RESTART: "database_restart_pending",
+    FindingKind.ARCHIVE: "database_not_replicated",
     FindingKind.UNLOGGED: "database_not_replicated",
     FindingKind.LOGICAL_SLOTS: "database_not_replicated",
     FindingKind.TABLESPACES: "database_not_replicated",
