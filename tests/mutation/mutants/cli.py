@@ -437,8 +437,8 @@ MUTANTS = (
     Mutant(
         "two_commands_share_the_restart_lock",
         "cli/install/rolling_restart.py",
-        "try: retry(lock_host, end_s, ",
-        "try: lock_host or retry(lock_host, end_s, ",
+        "retry(lock_host, end_s, ",
+        "if not lock_host: retry(lock_host, end_s, ",
         ("unit cli/install/rolling_restart",),
     ),
     Mutant(

@@ -1588,8 +1588,8 @@ MUTANTS = (
     Mutant(
         "choice_is_accepted_beside_a_primary",
         "cluster/database/manual_promotion.py",
-        "if fitness.context.is_holding and not (report",
-        "if False and not (report",
+        "if fitness.context.is_holding and",
+        "if False and",
         ("unit cluster/database/manual_promotion",),
     ),
     Mutant(
