@@ -32,6 +32,7 @@ class Handovers:
         self._networks = world.networks
         self._vip_networks = [each for each in Network if each in world.networks.vips.values()]
         self._evidence: dict[Host, list[int]] = collections.defaultdict(list)  # the polls that found some
+        self._held_at: dict[Host, int] = collections.defaultdict(lambda: _LONG_AGO_NS)
         self._since: dict[Host, int] = {}  # when the current evidence began
         self._unplugged_at: dict[Host, int] = collections.defaultdict(lambda: _LONG_AGO_NS)
         self._faulty_at = self._faulty_before_loss = _LONG_AGO_NS  # when a VIP's network had any fault
@@ -75,7 +76,16 @@ class Handovers:
         return sum(map(self._is_recent, self._evidence[host])) * _POLL_NS >= 200 * MILLISECOND
 
     def _had_trouble(self, host: Host) -> bool:
-        return any(map(self._is_recent, (*self._evidence[host][-1:], self._unplugged_at[host])))
+        return any(
+            map(self._is_recent, (*self._evidence[host][-1:], self._unplugged_at[host], self._held_at[host]))
+        )
+
+    def _may_hold(self, host: Host) -> bool:
+        """Return True if `host` still lacks a majority on a VIP's network, and a member is out of reach."""
+        count = len(self._world.hosts)
+        reached = {network: self._reaches(network, host) for network in Network}
+        is_short = any(2 * len(reached[network]) <= count for network in self._vip_networks)
+        return is_short and 1 < len({each for hosts in reached.values() for each in hosts}) < count
 
     def _poll(self) -> None:
         world = self._world
@@ -92,8 +102,11 @@ class Handovers:
             if not all(self._networks.has_carrier(network, host) for network in self._vip_networks):
                 self._unplugged_at[host] = world.now
             status = host.process.published if host.process and not host.is_frozen else None
-            if status and status.cut_off and not self._had_evidence(host):
-                world.fail("P5.8: cut off without evidence", host.name)
+            if status and status.cut_off:
+                if not (self._had_evidence(host) or self._is_recent(self._held_at[host])):
+                    world.fail("P5.8: cut off without evidence", host.name)
+                if self._may_hold(host):
+                    self._held_at[host] = world.now
         if any(
             len(self._reaches(network, host)) < len(world.hosts)
             for network in self._vip_networks

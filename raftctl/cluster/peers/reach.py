@@ -10,6 +10,9 @@ works, and only a firewall keeps the others from dialing the asker.
 
 Hosts do not notice a change at the same moment, so a rival must last. After a loss they differ by one ping.
 After a recovery or a start they can differ by seconds, because each has its own timers for ARP and dialing.
+
+A rival that restarts or dies takes the evidence with it, just before an election. So a standby *holds* its
+verdict while a member is away, and until that member has had time to become a rival again.
 """
 
 from __future__ import annotations
@@ -73,7 +76,8 @@ class Reach:
         self._answers: dict[tuple[Instance, Network], ReachFrame] = {}
         self._ask_at = LONG_AGO
         self._confirm_at: Instant | None = None  # set exactly while there is a rival
-        self._lost: Network | None = None  # this host was cut off from it, and has heard nobody there since
+        self._lost: Network | None = None  # this host was cut off from it, and has not regained it since
+        self._still_heard = 0  # how many others it heard there at the last verdict
         self._held_until = self._distrusted_until = LONG_AGO
         self.cut_off: Cause | None = None
         self.rivals: tuple[Instance, ...] = ()
@@ -129,16 +133,21 @@ class Reach:
         may_ask = now.reached(self._ask_at)
         found = {network: self._find_rivals(now, network, may_ask=may_ask) for network in self._vips}
         network = next((each for each in found if found[each]), None)
-        if self._lost and (self._lost not in self._vips or self._find_heard(now, self._lost)):
+        if self._lost and (self._lost not in self._vips or self._has_regained(now, self._lost)):
             self._lost = None
-        self.cut_off = before if self._lost and not now.reached(self._held_until) else None
+            self._held_until = LONG_AGO
+        is_held = not now.reached(self._held_until)
+        if is_held and (network or self._misses_member(now)):
+            self._held_until = now.plus(self._hold_ns)
+        self.cut_off = before if is_held else None
         self.rivals = ()
         if network is None:
             self._confirm_at = None
         elif self._confirm_at and now.reached(self._confirm_at):
             self._lost = network
-            # The leader's death can take a standby's evidence with it, just before the election.
-            self._held_until = now if self._core.role == LEADER else now.plus(self._hold_ns)
+            self._still_heard = len(self._find_heard(now, network))
+            if self._core.role != LEADER:
+                self._held_until = now.plus(self._hold_ns)
             self.rivals = found[network]
             vip = self._vips[network]
             name = self._core.name
@@ -153,6 +162,15 @@ class Reach:
         if self._lost:
             self._distrusted_until = now.plus(DISTRUST_NS)
         return (Decision(self.cut_off.detail, "is unhealthy"),) if self.cut_off and not before else ()
+
+    def _has_regained(self, now: Instant, network: Network) -> bool:
+        count = len(self._find_heard(now, network))
+        return count > self._still_heard or 2 * (1 + count) > len(self._core.configuration.members)
+
+    def _misses_member(self, now: Instant) -> bool:
+        """Return True if some of the other members, but not all, are silent on both networks."""
+        heard = {member for network in Network for member in self._find_heard(now, network)}
+        return 0 < len(heard) < len(self._core.configuration.members) - 1
 
     def _find_rivals(self, now: Instant, network: Network, *, may_ask: bool) -> tuple[Instance, ...]:
         heard = self._find_heard(now, network)

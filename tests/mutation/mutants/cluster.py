@@ -817,6 +817,13 @@ MUTANTS = (
         ("story standby_loses_the_vips_network",),
     ),
     Mutant(
+        "cut_off_standby_takes_over_in_a_restart",
+        "cluster/peers/reach.py",
+        "network or self._misses_member(now)",
+        "network",
+        ("story standby_stays_cut_off_in_a_restart",),
+    ),
+    Mutant(
         "flapping_host_preempts",
         "cluster/leadership/role.py",
         "self._reach.is_distrusted(now)",

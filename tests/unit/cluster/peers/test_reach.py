@@ -9,7 +9,7 @@ import pytest
 from raftctl.cluster.networks import Network
 from raftctl.cluster.peers.reach import Reach
 from raftctl.raft.configuration import Member
-from raftctl.raft.inputs import LEADER
+from raftctl.raft.inputs import FOLLOWER, LEADER
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import MILLISECOND
@@ -19,18 +19,18 @@ class Cluster:
     """Members named by one letter, of which "w" is a witness. The VIP is on the first network.
 
     `sides` are the groups that hear each other there, except for the `firewalled`, which only send. Everyone
-    hears everyone on the second.
+    hears everyone on the second, except for those that are `down`.
     """
 
     def __init__(self, names):
         self.now = Instant(10**12, 10**12)
         self.sides = [names]
-        self.firewalled = ""
+        self.firewalled = self.down = ""
         self.latency_ms = 0
         self._heard = {}
         self._frames = []
         members = {name: Member(name, name, True) for name in names}
-        core = SimpleNamespace(
+        self.core = core = SimpleNamespace(
             configuration=SimpleNamespace(members=tuple(members.values()), find=members.get),
             is_witness=lambda each: each == "w",
             name=str,
@@ -56,6 +56,7 @@ class Cluster:
             for network, sides in ((Network.FIRST, self.sides), (Network.SECOND, [self.nodes])):
                 deaf = self.firewalled if network is Network.FIRST else ""
                 pairs = [(a, b) for side in sides for a in side for b in side if a not in deaf]
+                pairs = [pair for pair in pairs if set(pair).isdisjoint(self.down)]
                 self._heard.update({(*pair, network): self.now for pair in pairs})
             frames, self._frames = self._frames, []
             for frame in frames:
@@ -100,6 +101,50 @@ def test_p5_the_verdict_comes_just_before_an_election_would_and_ends_with_the_ev
     cluster.sides = []
     cluster.run(1500)
     assert not node.cut_off and node.is_suspected
+
+
+def cut_off_standby(names, sides):
+    cluster = Cluster(names)
+    cluster.core.role = FOLLOWER
+    cluster.sides = sides
+    cluster.run(2600)
+    assert cluster.nodes["a"].cut_off
+    return cluster, cluster.nodes["a"]
+
+
+@pytest.mark.parametrize(("names", "sides"), [("abw", ["bw"]), ("abcdw", ["ac", "bdw"])])
+def test_p5_a_standby_stays_cut_off_while_its_rival_restarts(names, sides):
+    cluster, node = cut_off_standby(names, sides)
+    cluster.down = "b"
+    cluster.run(7000)
+    assert node.cut_off
+    cluster.down = ""
+    cluster.sides = [side.replace("b", "") for side in sides]  # it dials the other network first
+    for step in range(16):
+        cluster.sides = sides if step > 4 else cluster.sides
+        cluster.run(500)
+        assert node.cut_off
+
+
+def test_p5_a_standby_that_is_elected_stays_cut_off_until_it_hears_a_member_there():
+    cluster, node = cut_off_standby("abw", ["bw"])
+    cluster.core.role = LEADER
+    cluster.run(100)
+    cluster.down = "b"
+    cluster.run(7000)
+    assert node.cut_off
+    cluster.sides = ["aw"]
+    cluster.run(20)
+    assert not node.cut_off
+
+
+@pytest.mark.parametrize("down", ["", "bw"])
+def test_p5_the_verdict_on_a_standby_ends_if_the_whole_network_or_all_members_are_gone(down):
+    cluster, node = cut_off_standby("abw", ["bw"])
+    cluster.sides = []
+    cluster.down = down
+    cluster.run(7000)
+    assert not node.cut_off
 
 
 def test_p10_a_member_has_its_second_address_only_while_the_first_network_is_silent():
