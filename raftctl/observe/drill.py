@@ -28,6 +28,15 @@ def find_active(status: StatusReply) -> MemberRow | None:
     )
 
 
+def why_not_running(status: StatusReply, address: str) -> str:
+    """Return what has become of the resources that were started at `address`, or "" if they run there."""
+    active = find_active(status)
+    if active is None or active.address == address:
+        return "" if active else NOT_RUNNING
+    cause = f": {status.leader_change.text}" if status.leader_change else ""
+    return f"the resources have moved from {status.name(address)} to {active.name}{cause}"
+
+
 def choose_standbys(status: StatusReply, name: str | None) -> list[MemberRow]:
     """Return the member `name`, or else all standbys that are not drained. Raises `RaftctlError`."""
     servers = [row for row in status.members if row.is_server and not row.is_leader]
@@ -93,8 +102,7 @@ def check_run(status: StatusReply, before: StatusReply, address: str, *, has_las
             raise RaftctlError(text)
     active = find_active(status)
     if active and active.address != address:
-        cause = f": {status.leader_change.text}" if status.leader_change else ""
-        raise RaftctlError(f"the resources have moved from {name} to {active.name}{cause}")
+        raise RaftctlError(why_not_running(status, address))
     for problem in status.problems:
         # Only a monitor that passes ends that problem, so it may be left from another host.
         if problem.critical and problem.code is not ProblemCode.MONITOR_FAILING:

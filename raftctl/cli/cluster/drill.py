@@ -127,7 +127,7 @@ class _Drill:
                     before = self._status()
                     self._transfer(row)
                     self._verify(row, before)
-                    self._await_standbys(standbys, route[number:])
+                    self._await_standbys(row, standbys, route[number:])
                 except RaftctlError as error:
                     failure = full_text(error)
                     _say(f"failed: {failure}")
@@ -139,8 +139,7 @@ class _Drill:
                 f"not stay on {home.name}, move them back with: raftctl transfer {shlex.quote(home.name)}"
             )
             raise
-        self._conclude(failure)
-        return NO if failure else DONE
+        return self._conclude(failure, route[-1])
 
     def _test_fences(self, standbys: Sequence[MemberRow]) -> None:
         try:
@@ -176,10 +175,16 @@ class _Drill:
         self._passed_term = status.state.term
         _say(f"{row.name}: passed after {time.monotonic() - started_s:.1f} s")
 
-    def _await_standbys(self, standbys: Sequence[MemberRow], ahead: Sequence[MemberRow]) -> None:
+    def _await_standbys(
+        self, row: MemberRow, standbys: Sequence[MemberRow], ahead: Sequence[MemberRow]
+    ) -> None:
         """Wait until the last switchover has left no problem, and the former host could take over again."""
 
         def find_obstacle(status: StatusReply) -> str:
+            if absence := rules.why_not_running(status, row.address):
+                if rules.find_active(status):
+                    raise RaftctlError(absence)
+                return absence
             problems = (each.problem for each in rules.find_problems(status, standbys, ahead))
             return next(problems, "") or (rules.why_unready(status, ahead[0].address) if ahead else "")
 
@@ -208,13 +213,16 @@ class _Drill:
         except RaftctlError as error:
             _say(f"failed again: {full_text(error)}")
 
-    def _conclude(self, failure: str) -> None:
+    def _conclude(self, failure: str, last: MemberRow) -> int:
+        """Print the verdict, and return the exit status. The resources should still run on `last`."""
         try:
             status = self._status()
             outages = [each for each in self._read_outages() if each not in self._earlier]
         except RaftctlError as error:
-            verdict = f"failed: {failure}" if failure else "passed"
+            verdict = f"failed: {failure}" if failure else "has ended"
             raise RaftctlError(f"the drill {verdict}, but this node no longer replies: {error}") from None
+        if not failure and (failure := rules.why_not_running(status, last.address)):
+            _say(f"failed: {failure}")
         _show(status.problems if failure else ())
         for number, outage in enumerate(outages, 1):
             _say(
@@ -231,6 +239,7 @@ class _Drill:
             + (f"{counted(count, 'interruption')}, {bound}{total} in total; " if count else "")
             + (f"the resources run on {active.name}" if active else rules.NOT_RUNNING)
         )
+        return NO if failure else DONE
 
     def _wait(self, find_obstacle: Callable[[StatusReply], str]) -> StatusReply:
         """Return the first status in which `find_obstacle` finds nothing. Raises `RaftctlError`."""
