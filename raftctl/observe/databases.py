@@ -269,18 +269,28 @@ def _find_step(name: str, database: DatabaseRow, summary: ReplicationSummary) ->
 def explain_no_primary(members: Sequence[MemberRow], summary: ReplicationSummary) -> Problem:
     """Explain why no database is promoted. The hint begins with the step that loses nothing."""
     servers = [row for row in members if row.is_server]
-    up = [row.name for row in servers if row.database and row.database.role is not DatabaseRole.DOWN]
+    up = {
+        row.name: row.database
+        for row in servers
+        if row.database and row.database.role is not DatabaseRole.DOWN
+    }
+    filled = [name for name, database in up.items() if database.history != EMPTY]
     missing = [row.name for row in servers if row.name not in up]
-    last = [row.name for row in servers if row.address == summary.primary and row.name in missing]
-    name = shlex.quote(up[0]) if len(up) == 1 else "NAME"
-    if summary.has_had_primary:
-        choice = f"see what would be lost, and decide, with: raftctl promote {name}"
-    else:
-        choice = f"choose the server whose data to keep: raftctl promote {name}"
+    last = [row.name for row in servers if row.address == summary.primary and row.name not in filled]
+    steps = []
     if missing:
-        choice = f"bring back the database and raftctl on {join_names(last or missing)}" + (
-            f"; failing that, {choice}" if up else ""
-        )
+        awaited = [name for name in last if name in missing] or missing
+        steps.append(f"bring back the database and raftctl on {join_names(awaited)}")
+    elif last:
+        steps.append(f"check that the database's disk is mounted on {last[0]}")
+    condition = "if that data is permanently lost, " if steps else ""
+    command = f"raftctl promote {shlex.quote(filled[0]) if len(filled) == 1 else 'NAME'}"
+    if steps and not filled:  # a command in an alert gets pasted, and this one would serve an empty database
+        steps.append(f"{condition}see: raftctl help replication")
+    elif summary.has_had_primary:
+        steps.append(f"{condition}see what would be lost, and decide, with: {command}")
+    else:
+        steps.append(f"{condition}choose the server whose data to keep: {command}")
     states = (
         f"the one on {row.name} {_explain(row.database)}" if row.database else f"{row.name} is not reporting"
         for row in servers
@@ -288,5 +298,5 @@ def explain_no_primary(members: Sequence[MemberRow], summary: ReplicationSummary
     return Problem(
         ProblemCode.NO_FIT_DATABASE if summary.has_had_primary else ProblemCode.NO_FIRST_PRIMARY,
         detail="; ".join(states),
-        command=choice,
+        command="; ".join(steps),
     )

@@ -39,16 +39,16 @@ _WORDING = {
     ),
     FindingKind.LOGICAL_SLOTS: (
         "a switchover strands the subscribers of the logical slots {}, which no standby has",
-        'drop the subscriptions, or accept that with "acceptLoss": "logical slots"',
+        'drop the subscriptions that you no longer need, or accept that with "acceptLoss": "logical slots"',
     ),
     FindingKind.TABLESPACES: (
         "a replica cannot copy the tablespaces {}",
-        "move their tables to pg_default, and drop them",
+        "move their tables to pg_default, and then drop the empty tablespaces",
     ),
     FindingKind.IDLE_SLOTS: (
         "the unused slots {} keep WAL",
-        "start their consumers, or drop them there with pg_drop_replication_slot; a logical slot on a former "
-        "primary works again after a switchover back",
+        "start their consumers; a logical slot on a former primary works again after a switchover back; only "
+        "if a consumer will never need its pending changes, drop its slot with pg_drop_replication_slot",
     ),
     FindingKind.SETTINGS: (
         "the database differs from the primary{host} in {}",

@@ -152,6 +152,24 @@ def test_the_first_primary_is_chosen_by_the_operator_once_all_servers_are_there(
     assert problems(UNCHOSEN, None, last="")["no_first_primary"].hint.startswith("bring back")
 
 
+EMPTY = DatabaseRow(DatabaseRole.REPLICA, "empty", unfit=UnfitReason.EMPTY)
+
+
+@pytest.mark.parametrize("last", ["", "h1"])
+@pytest.mark.parametrize("away", [None, DOWN])
+def test_p10_an_empty_database_is_not_offered_while_another_may_have_the_data(away, last):
+    (problem,) = problems(away, EMPTY, last=last).values()
+    assert problem.hint.startswith("bring back") and "promote" not in problem.hint
+    (problem,) = problems(away, EMPTY, STALE, last=last).values()
+    assert problem.hint.endswith("raftctl promote h3")
+
+
+def test_p10_a_primary_that_has_come_back_empty_is_not_offered():
+    assert problems(EMPTY, STALE)["no_fit_database"].hint.endswith("raftctl promote h2")
+    hint = problems(EMPTY, EMPTY)["no_fit_database"].hint
+    assert "mounted on h1" in hint and "promote" not in hint
+
+
 def test_a_key_that_has_reached_only_the_standby_is_not_critical():
     old = ConfiguredResources(("vip",), (), ("vip",))
     new = ConfiguredResources(("vip",), ("replication",), ("replication", "vip"))
