@@ -6,6 +6,7 @@ changed: an interface that is down must not block an unrelated edit. Everything 
 
 from __future__ import annotations
 
+import functools
 import logging
 import threading
 from collections.abc import Sequence
@@ -23,8 +24,10 @@ from raftctl.preflight.site import Service, make_site
 from raftctl.raft.quorum import is_quorum
 from raftctl.resources.systemd import dropins, guards
 from raftctl.storage.side_files import read_peers
+from raftctl.util import progress
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import UsageError
+from raftctl.util.quantities import SECOND
 
 _PROBE_S = 3.0
 
@@ -58,23 +61,23 @@ def require_usable(service: Service, nodes: Sequence[EditedNode]) -> None:
             raise UsageError(f"{node.config.path}: {why}")
 
 
-def require_no_new_hazard(service: Service, running: NodeConfig, edited: NodeConfig, limit_s: float) -> None:
+def require_no_new_hazard(service: Service, running: NodeConfig, edited: NodeConfig) -> None:
     """Raise `UsageError` if a reload of `edited` would add a hazard. `apply` has its own check.
 
-    A large group on a busy host can take longer than a reload may. That is no evidence, so this returns after
-    `limit_s`, and leaves the hazard to `status`.
+    These rules also read the scripts that the edit keeps. One that hangs must not block the edit, so this
+    then returns, and leaves any hazard to `status`.
     """
     added: list[Defect] = []
-    thread = threading.Thread(
-        target=lambda: added.extend(hazards.find_added(service, running, edited)), name="hazards", daemon=True
-    )
+    work = progress.ThreadProgress()
+    find = functools.partial(hazards.find_added, service, running, edited)
+    thread = threading.Thread(target=lambda: added.extend(work.run(find)), name="hazards", daemon=True)
     thread.start()
-    thread.join(limit_s)
-    if thread.is_alive():
-        logging.getLogger().warning(
-            "reloading without the check for an unsafe setup, because systemd is slow"
-        )
-        return
+    while thread.is_alive():
+        if why := work.poll():
+            logging.getLogger().warning("reloading without the check for an unsafe setup, which %s", why)
+            return
+        with progress.bounded_wait():
+            thread.join(progress.POLL_NS / SECOND)
     # The remedy may be in the file already, in a key that a reload leaves alone.
     outcome = "if the file already has the remedy, run: raftctl apply" if compare(running, edited)[1] else ""
     rules.refuse(added, {DefectKind.HAZARD}, outcome)

@@ -18,7 +18,6 @@ from raftctl.server.node_handle import NodeHandle
 from raftctl.util.error_codes import ErrorCode
 
 _POLL_S = 0.01
-_HINT = "check for a hung file system"
 _Report = TypeVar("_Report", ipc.ConfigStatus, ipc.ReloadResult, ipc.FenceTests)
 
 
@@ -31,9 +30,20 @@ class ConfigHandlers:
 
     def changes(self, request: ChangesRequest, timeout_s: float, caller: Caller) -> PendingChanges:
         message = ipc.InspectConfig(request.with_hazards)
-        report = ask_supervisor(self._notify, message, lambda: self._handle.supervisor.config, timeout_s)
+        asked_ns = time.monotonic_ns()
+
+        def latest() -> ipc.ConfigStatus:
+            report = self._handle.supervisor.config
+            if report.started_ns < asked_ns <= report.stalled_ns:
+                problem = "the supervisor makes no progress in reading the configuration"
+                raise CommandError(ErrorCode.TIMEOUT, problem, "check for a hung file system")
+            return report
+
+        report = ask_supervisor(self._notify, message, latest, timeout_s)
         if report is None:
-            raise CommandError(ErrorCode.TIMEOUT, "the supervisor has not read the configuration", _HINT)
+            raise CommandError(
+                ErrorCode.TIMEOUT, "the supervisor is still reading the configuration", "try again"
+            )
         if report.error:
             raise CommandError(ErrorCode.REFUSED, _redact(report.error, caller))
         return report.changes

@@ -2,8 +2,8 @@
 
 The supervisor must not block on a disk, so a thread reads and validates the file and opens the log files. The
 loop then receives either a `ReloadedConfig` or an error message, so a file is applied entirely or not at all.
-Only one read runs at a time, even if it hangs. It includes the checks of `reload_check`.
-`main` and `child` apply the changes.
+Only one read runs at a time, even if it hangs. It includes the checks of `reload_check`, and may take as
+long as it makes progress. `main` and `child` apply the changes.
 """
 
 from __future__ import annotations
@@ -22,14 +22,9 @@ from raftctl.config.schema import Config, NodeConfig
 from raftctl.preflight import reload_check
 from raftctl.preflight.reload_check import EditedNode
 from raftctl.preflight.site import find_own_service
-from raftctl.util import logs
+from raftctl.util import logs, progress
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Loop, Timer
-from raftctl.util.quantities import SECOND
-
-DEADLINE_NS = 10_000_000_000
-# The part of that time after which a reload stops waiting for the hazards.
-_HAZARD_SHARE = 0.7
 
 
 class LoadedNode(NamedTuple):
@@ -55,7 +50,7 @@ class ConfigReload:
     """Reads the file on each `start`. Requests during a read are coalesced. Runs on the event loop.
 
     `done(config, error)` is called after each read, with either a configuration or an error message. It is
-    also called immediately for a request that arrives while an earlier read is hung past its deadline.
+    also called immediately for a request that arrives while an earlier read has stalled.
     `running()` is called before each read.
     """
 
@@ -73,25 +68,26 @@ class ConfigReload:
         self._running = running
         self._checking = threading.Event()  # set by the reader thread while it runs the checks
         self._log_files = [loaded.log_file, *(node.config.log_file for node in running())]
-        # `_deadline` is unset while `_is_reading` if the reader thread has timed out.
+        # `_timer` is unset while `_is_reading` if the reader thread has been given up.
         self._is_reading = self._is_queued = False
-        self._deadline = Timer()
-        self.started_ns = 0  # the monotonic time at which the latest read began
+        self._timer = Timer()
+        self.started_ns = 0  # the latest result answers the requests before this monotonic time
 
     def start(self) -> None:
         """Start reading the file in a thread. Does not block."""
         if self._is_reading:
             self._is_queued = True
-            if not self._deadline.is_set:
-                self._done(None, f"{self._path}: an earlier reload is still busy; will retry when it ends")
+            if not self._timer.is_set:
+                self._report_busy()
             return
         log_files = tuple(self._log_files)
         nodes = self._running()
         self.started_ns = time.monotonic_ns()
-        self._loop.in_thread("reload", lambda: self._read(nodes, log_files), self._on_read)
+        work = progress.ThreadProgress()
+        self._loop.in_thread("reload", lambda: work.run(lambda: self._read(nodes, log_files)), self._on_read)
         self._is_reading = True
         self._is_queued = False
-        self._deadline = self._loop.after(DEADLINE_NS, self._time_out)
+        self._timer = self._loop.after(progress.POLL_NS, lambda: self._poll(work))
 
     def _read(
         self, nodes: Sequence[LoadedNode], log_files: Sequence[str | None]
@@ -122,31 +118,38 @@ class ConfigReload:
                 reload_check.require_dropins(node)
             service = find_own_service(self._loaded)
             for (before, _), node in zip(nodes, edited):
-                left_s = (self.started_ns + DEADLINE_NS * _HAZARD_SHARE - time.monotonic_ns()) / SECOND
-                reload_check.require_no_new_hazard(service, before, node.config, left_s)
+                reload_check.require_no_new_hazard(service, before, node.config)
         finally:
             self._checking.clear()
 
     def _on_read(self, result: tuple[ReloadedConfig | None, str]) -> None:
         reloaded, _ = result
         self._is_reading = False
-        if not self._deadline.is_set:
+        if not self._timer.is_set:
             _close(reloaded.opened if reloaded else ())
         else:
-            self._deadline.cancel()
+            self._timer.cancel()
             if reloaded:
                 self._log_files = [reloaded.loaded.log_file, *(node.log_file for node in reloaded.nodes)]
             self._done(*result)
         if self._is_queued:
             self.start()
 
-    def _time_out(self) -> None:
-        timed_out = f"timed out after {DEADLINE_NS // 1_000_000_000} s"
+    def _poll(self, work: progress.ThreadProgress) -> None:
+        if not (why := work.poll()):
+            self._timer = self._loop.after(progress.POLL_NS, lambda: self._poll(work))
+            return
         if self._checking.is_set():
-            problem = f"checking the changes {timed_out}; check systemd and any new scripts, then try again"
+            problem = f"checking the changes {why}; check any new scripts, then try again"
         else:
-            problem = f"read {timed_out}; check for a hung file system"
+            problem = f"reading {why}" + "; check for a hung file system" * work.is_stalled
         self._done(None, f"{self._path}: {problem}")
+        if self._is_queued:
+            self._report_busy()
+
+    def _report_busy(self) -> None:
+        self.started_ns = time.monotonic_ns()
+        self._done(None, f"{self._path}: an earlier reload is still busy; will retry when it ends")
 
 
 def read(path: str, nodes: Sequence[NodeConfig]) -> tuple[Config, tuple[NodeConfig, ...]]:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from raftctl import actions
+from raftctl.cli.commands import LONGEST_REPLY_S
 from raftctl.cli.deploy import bootstrap, comparison, host_state, reverts
 from raftctl.cli.deploy.comparison import CurrentHost, WantedFiles, WantedSettings
 from raftctl.cli.deploy.directory import ETC
@@ -247,7 +248,7 @@ def _ask_pending(status: StatusReply | None) -> PendingChanges:
         return PendingChanges()
     try:
         daemon = host_state.find_daemon()
-        found = daemon.call(actions.CHANGES, actions.ChangesRequest(), host_state.REQUEST_TIMEOUT_S)
+        found = daemon.call(actions.CHANGES, actions.ChangesRequest(), LONGEST_REPLY_S)
     except CommandError:
         return PendingChanges(reload=(CONFIG,))  # it cannot read the installed file
     has_failed = any(each.state is ChangeState.FAILED for each in status.resources.changes)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 
 from raftctl import actions, client
+from raftctl.cli.commands import LONGEST_REPLY_S
 from raftctl.config.loader import load, pick
 from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.schema import NodeConfig
@@ -13,9 +14,6 @@ from raftctl.preflight import hazards, rules
 from raftctl.preflight.rules import Defect, DefectKind
 from raftctl.preflight.site import Manager, Service, find_service
 from raftctl.util.errors import RaftctlError, UsageError
-
-# The daemon runs the rules, and a large group is slow to query.
-_REQUEST_TIMEOUT_S = 120.0
 
 
 def refuse(service: Service, findings: Sequence[Defect], outcome: str) -> None:
@@ -56,7 +54,7 @@ def _load_installed(service: Service, node: NodeConfig) -> tuple[Service, NodeCo
 
 def ask(daemon: client.Daemon) -> PendingChanges:
     """Return the pending changes with their hazards. Raises `RaftctlError`."""
-    return daemon.call(actions.CHANGES, actions.ChangesRequest(with_hazards=True), _REQUEST_TIMEOUT_S)
+    return daemon.call(actions.CHANGES, actions.ChangesRequest(with_hazards=True), LONGEST_REPLY_S)
 
 
 def _ask_baseline(service: Service, node: NodeConfig) -> hazards.Baseline:

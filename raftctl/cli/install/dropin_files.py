@@ -14,6 +14,7 @@ from collections.abc import Sequence
 
 from raftctl import actions, client, ipc
 from raftctl.cli import output
+from raftctl.cli.commands import LONGEST_REPLY_S
 from raftctl.cli.install import unit_file
 from raftctl.cli.install.systemd_host import (
     SystemdHost,
@@ -38,7 +39,6 @@ from raftctl.storage.datadir import read_journal
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import make_parents
 
-_REQUEST_TIMEOUT_S = 15.0
 # These decide which units a daemon manages; a witness has none.
 _UNIT_KEYS = frozenset({"services", "priority", "witness"})
 
@@ -51,7 +51,7 @@ def find_pending(host: SystemdHost, loaded: Config, node: str | None) -> Pending
     try:
         daemon = client.find_all(client.Selection(loaded.path, node))[0]
         require_same_file(loaded.path, daemon.data_dirs)
-        return daemon.call(actions.CHANGES, actions.ChangesRequest(), _REQUEST_TIMEOUT_S)
+        return daemon.call(actions.CHANGES, actions.ChangesRequest(), LONGEST_REPLY_S)
     except RaftctlError:
         # Only a preview runs without privileges.
         return None if host.is_root or host.for_user else PendingChanges()

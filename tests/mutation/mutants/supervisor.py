@@ -93,7 +93,7 @@ MUTANTS = (
     Mutant(
         "reload_adds_a_hazard",
         "supervisor/config_reload.py",
-        "reload_check.require_no_new_hazard(service, before, node.config, left_s)",
+        "reload_check.require_no_new_hazard(service, before, node.config)",
         "pass",
         ("system install/hazards",),
     ),

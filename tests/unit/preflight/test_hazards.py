@@ -20,9 +20,10 @@ from raftctl.failover.units.status import Activity, UnitStatus
 from raftctl.net.probe import ProbeResult
 from raftctl.preflight import disk_check, docker_check, hazards, reload_check, unit_view
 from raftctl.preflight.site import find_service
-from raftctl.resources.systemd import dropins
+from raftctl.resources.systemd import dropins, systemctl
 from raftctl.storage import datadir_medium
 from raftctl.supervisor import hazard_watch
+from raftctl.util import progress
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import USAGE
 
@@ -291,15 +292,27 @@ def test_a_disk_that_only_a_managed_unit_pulls_in_is_refused_even_with_a_fence(h
     assert find_keys(host.configure("srv.mount", "a", fence=FENCE)) == []
 
 
-def test_a_reload_does_not_fail_because_the_hazards_take_too_long(host, monkeypatch):
+def test_a_reload_does_not_fail_because_the_search_for_hazards_hangs(host, monkeypatch):
     before = host.configure("app")
     arguments = find_service(before), *before.nodes, *host.configure("a.mount").nodes
     with pytest.raises(UsageError, match="noauto"):
-        reload_check.require_no_new_hazard(*arguments, 60)
+        reload_check.require_no_new_hazard(*arguments)
     answer = threading.Event()
     monkeypatch.setattr(hazards, "find_added", lambda *_: answer.wait(60) and [])
-    reload_check.require_no_new_hazard(*arguments, 0.01)
+    monkeypatch.setattr(progress, "POLL_NS", 1_000_000)
+    reload_check.require_no_new_hazard(*arguments)
     answer.set()
+
+
+@pytest.mark.slow
+def test_a_reload_waits_for_the_hazards_while_systemd_is_slow(host, monkeypatch):
+    before = host.configure("app")
+    arguments = find_service(before), *before.nodes, *host.configure("a.mount").nodes
+    found = hazards.find_added(*arguments)
+    monkeypatch.setattr(progress, "POLL_NS", 20_000_000)
+    monkeypatch.setattr(hazards, "find_added", lambda *_: systemctl._run(["sleep", "0.3"], 10**11) and found)
+    with pytest.raises(UsageError, match="noauto"):
+        reload_check.require_no_new_hazard(*arguments)
 
 
 def test_a_witness_may_become_a_server_of_a_site_with_a_hazard(host):

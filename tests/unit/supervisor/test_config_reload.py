@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import threading
+import time
 
 import pytest
 from support.keys import KEY_A, KEY_B
@@ -23,9 +24,10 @@ from raftctl.failover.model import Script
 from raftctl.failover.units.status import UnitStatus
 from raftctl.preflight import reload_check, unit_view
 from raftctl.preflight.site import find_own_service
-from raftctl.resources.systemd import dropins, guards
+from raftctl.resources.systemd import dropins, guards, systemctl
 from raftctl.supervisor import config_reload
 from raftctl.supervisor.config_reload import ConfigReload, LoadedNode
+from raftctl.util import progress
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
 from raftctl.util.event_loop import Loop
@@ -82,6 +84,10 @@ def test_root_service_does_not_reload_a_world_writable_file(world, monkeypatch):
     monkeypatch.setenv("NOTIFY_SOCKET", "/nowhere")
     reloaded, problem = world.read()
     assert reloaded is None and f"{world.path} is writable by others (mode 0666)" in problem
+
+
+def limit_stall(monkeypatch, limit_ns):
+    monkeypatch.setattr(progress, "POLL_NS", limit_ns // progress.STALL_POLLS)
 
 
 def open_in(directory):
@@ -175,11 +181,11 @@ def test_hung_read_times_out_and_its_late_result_is_discarded(world, monkeypatch
         assert unblock.wait(TIMEOUT_S)
         return real(*arguments)
 
-    monkeypatch.setattr(config_reload, "DEADLINE_NS", 50_000_000)
+    limit_stall(monkeypatch, 50_000_000)
     monkeypatch.setattr(config_reload, "read", hang)
     world.write(logFile="b.log")
     reloaded, problem = world.read()
-    assert reloaded is None and "read timed out" in problem and started.wait(TIMEOUT_S)
+    assert reloaded is None and "hung file system" in problem and started.wait(TIMEOUT_S)
     unblock.set()
     world.loop.run_once()
     assert world.results == [] and open_in(world.directory) == []
@@ -196,16 +202,18 @@ def test_no_read_starts_while_another_is_hung(world, monkeypatch):
         assert unblock.wait(TIMEOUT_S)
         return real(*arguments)
 
-    monkeypatch.setattr(config_reload, "DEADLINE_NS", 50_000_000)
+    limit_stall(monkeypatch, 50_000_000)
     monkeypatch.setattr(config_reload, "read", hang)
-    assert "read timed out" in world.read()[1]
+    assert "hung file system" in world.read()[1]
     wait_for(lambda: started, "the read has started")
     for _ in range(3):
+        asked_ns = time.monotonic_ns()
         reloaded, problem = world.read()
+        assert world.reader.started_ns >= asked_ns, "the node takes this for its answer"
         assert reloaded is None and "an earlier reload is still busy" in problem
         assert "\n" not in problem
     assert len(started) == 1
-    monkeypatch.setattr(config_reload, "DEADLINE_NS", TIMEOUT_S * 1_000_000_000)
+    limit_stall(monkeypatch, TIMEOUT_S * 1_000_000_000)
     unblock.set()
     reloaded, problem = world.wait()
     assert problem == "" and reloaded.opened == (None, None) and len(started) == 2
@@ -244,20 +252,36 @@ def test_p6_an_installed_service_adds_a_unit_only_with_its_drop_in(world, system
     assert world.read()[1] == ""
 
 
-def test_slow_check_times_out_without_blaming_the_file_system(world, monkeypatch):
+@pytest.mark.parametrize("work", ["computes", "waits for systemd"])
+@pytest.mark.slow
+def test_a_reload_outlasts_the_stall_limit_while_it_makes_progress(world, monkeypatch, work):
+    def check(service, nodes):
+        if work == "computes":
+            end_s = time.monotonic() + 0.3
+            while time.monotonic() < end_s:
+                pass
+        else:
+            systemctl._run(["sleep", "0.3"], TIMEOUT_S * 1_000_000_000)
+
+    limit_stall(monkeypatch, 200_000_000)
+    monkeypatch.setattr(reload_check, "require_usable", check)
+    assert world.read()[1] == ""
+
+
+def test_hung_check_times_out_without_blaming_the_file_system(world, monkeypatch):
     barrier = threading.Barrier(2, timeout=TIMEOUT_S)
 
     def hang(service, nodes):
         barrier.wait()
         barrier.wait()
 
-    monkeypatch.setattr(config_reload, "DEADLINE_NS", 1)
+    limit_stall(monkeypatch, 1)
     monkeypatch.setattr(reload_check, "require_usable", hang)
     world.reader.start()
     barrier.wait()
     reloaded, problem = world.wait()
     barrier.wait()
-    assert reloaded is None and "timed out" in problem and "file system" not in problem
+    assert reloaded is None and "no progress" in problem and "file system" not in problem
 
 
 def test_nodes_of_one_daemon_may_replace_their_key_together(world):
