@@ -97,13 +97,19 @@ def _under_common_key(servers: Mapping[str, FileDigests]) -> dict[str, dict[str,
     """Return server → path → digest, under a key that all have, as they do throughout a rotation.
 
     There is nothing to compare without one, or if their values of "same" differ. Other rules report both.
+    The files behind links count only once every server reports them.
     """
     signed = {name: files for name, files in servers.items() if files.keys}
     keys = [set(files.keys) for files in signed.values()]
     if len({files.same for files in signed.values()}) != 1 or not (common := set.intersection(*keys)):
         return {}
     key = min(common)
+    follows_links = all(files.follows_links for files in signed.values())
+
+    def pick(keys: tuple[str, ...], text: str) -> str:
+        return dict(zip(keys, text.split()[-len(keys) if follows_links else 0 :])).get(key, "")
+
     return {
-        name: {path: dict(zip(files.keys, text.split())).get(key, "") for path, text in files.digests.items()}
+        name: {path: pick(files.keys, text) for path, text in files.digests.items()}
         for name, files in signed.items()
     }

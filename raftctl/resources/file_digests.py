@@ -1,9 +1,9 @@
 """Reads the files of "same", and turns them into digests that may leave this host.
 
 A file is represented by its contents, or by its size if this process may not read it. A symbolic link is
-represented by its target's name, and is not followed. Other entries, such as FIFOs and sockets, are never
-opened. A digest is an HMAC under the secret, so that nobody else can test guesses of a password in a file.
-Everything here may block.
+represented by its target's name, and also like a file if it leads to a regular one elsewhere. Other entries,
+such as FIFOs and sockets, are never opened. A digest is an HMAC under the secret, so that nobody else can
+test guesses of a password in a file. Everything here may block.
 """
 
 from __future__ import annotations
@@ -25,6 +25,9 @@ from raftctl.util.fs import SafePath, is_below, reason
 ENTRY_LIMIT = 10_000
 BYTE_LIMIT = 64 << 20
 DEPTH_LIMIT = 32
+_LINK_LIMIT = 40  # as in path_resolution(7)
+# These describe the host, so they always differ.
+_HOST_STATE = ("/proc", "/sys", "/run")
 _CHUNK = 1 << 18
 _DIGEST_BYTES = 8
 # Another user may replace an entry with a link or a FIFO at any time.
@@ -34,13 +37,15 @@ _OPEN = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 class Tree:
     """The files at or below one path, which is followed if it is a link.
 
-    `files` maps paths to their fingerprints, which are not keyed. `unread` has the paths that this process
-    may not read. If there is an `error`, both are empty.
+    `files` maps paths to their fingerprints, which are not keyed. `targets` has those of the files behind
+    links, by the link's path. `unread` has the paths that this process may not read. If there is an `error`,
+    all are empty.
     """
 
     def __init__(self, path: str, same: Sequence[str], mounts: Sequence[str] = ()) -> None:
         """Leave out the exclusions in `same`, and all that is at or below one of `mounts`."""
         self.files: dict[str, bytes] = {}
+        self.targets: dict[str, bytes] = {}
         self.unread: list[str] = []
         self.error = ""
         self._entries = self._bytes = 0
@@ -52,11 +57,18 @@ class Tree:
         if is_below(path, mounts) or is_below(real := os.path.realpath(path), mounts):
             return
         self._mounts = {path + mount[len(real) :] for mount in mounts if is_below(mount, [real])}
+        self._path = path
+        self._real = real
+        self._avoided = (*_HOST_STATE, *mounts)
         try:
             with SafePath(path) as (name, directory):
                 self._visit(path, real if directory is None else name, directory, 0)
+            # Last and in order, so that the same links fit into the limit on all hosts.
+            for link in sorted(each for each, found in self.files.items() if found.startswith(b"link ")):
+                self._follow(link)
         except OSError as error:
             self.files.clear()
+            self.targets.clear()
             self.unread.clear()
             self.error = reason(error)
 
@@ -82,6 +94,52 @@ class Tree:
                     self._list(path, descriptor, depth + 1)
             finally:
                 os.close(descriptor)
+
+    def _follow(self, link: str) -> None:
+        try:
+            target, owners = self._resolve(self._real + link[len(self._path) :])
+            if is_below(target, [self._real]):
+                return  # it counts under its own name
+            found = os.lstat(target)
+            if not stat.S_ISREG(found.st_mode) or self._bytes + found.st_size > BYTE_LIMIT:
+                return
+            self.targets[link] = b"size %d" % found.st_size
+            with SafePath(target, follow_last=False) as (name, directory):
+                descriptor = os.open(name, _OPEN, dir_fd=directory)
+            try:
+                # Otherwise a user could have root compare any file with a guess on another host.
+                if owners <= {0, os.fstat(descriptor).st_uid} or os.geteuid():
+                    self.targets[link] = b"file " + self._hash(descriptor, found.st_size)
+                else:
+                    self.unread.append(link)
+            finally:
+                os.close(descriptor)
+        except PermissionError:
+            self.unread.append(link)
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG):
+                raise
+
+    def _resolve(self, link: str) -> tuple[str, set[int]]:
+        """Return where `link` leads, and the owners of the links on the way. Raises `OSError`.
+
+        Unlike `realpath`, this never touches what is left out, but ends at "/" instead.
+        """
+        path, name = os.path.split(link)
+        remaining = [name]
+        owners: list[int] = []
+        while remaining:
+            path = os.path.normpath(os.path.join(path, remaining.pop()))
+            alias = self._path + path[len(self._real) :] if is_below(path, [self._real]) else path
+            is_excluded = not is_below(self._real, [path]) and any(map(self._excluded.match, {path, alias}))
+            if is_excluded or is_below(path, self._avoided) or len(owners) > _LINK_LIMIT:
+                return "/", set()
+            if stat.S_ISLNK((found := os.lstat(path)).st_mode):
+                owners.append(found.st_uid)
+                target = os.readlink(path)
+                remaining += reversed(target.split("/"))
+                path = "/" if target.startswith("/") else os.path.dirname(path)
+        return path, set(owners)
 
     def _skip(self, path: str, fingerprint: bytes) -> None:
         self.files[path] = fingerprint
@@ -111,9 +169,10 @@ class Tree:
             size -= len(chunk)
         return digest.digest()
 
-    def summarize(self) -> bytes:
-        """Return one fingerprint for all files."""
-        return b"".join(b"%s\0%s\0" % (os.fsencode(path), each) for path, each in sorted(self.files.items()))
+
+def summarize(fingerprints: Mapping[str, bytes]) -> bytes:
+    """Return one fingerprint for all of these."""
+    return b"".join(b"%s\0%s\0" % (os.fsencode(path), each) for path, each in sorted(fingerprints.items()))
 
 
 def _require(is_within: bool, limit: str) -> None:
@@ -143,8 +202,16 @@ def _mount_point(unit: str) -> str:
     return "/" + os.fsdecode(re.sub(rb"\\x([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), name))
 
 
-def sign(node: NodeConfig, fingerprints: Mapping[str, bytes], errors: dict[str, str]) -> FileDigests:
-    """Return the digests of `fingerprints` under each key of the secret. Paths become valid UTF-8."""
+def sign(
+    node: NodeConfig,
+    fingerprints: Mapping[str, bytes],
+    errors: dict[str, str],
+    targets: Mapping[str, bytes] | None = None,
+) -> FileDigests:
+    """Return the digests of `fingerprints` under each key of the secret. Paths become valid UTF-8.
+
+    `targets` has, for some of the paths, the fingerprint of what is behind their links.
+    """
     import hmac  # deferred, because it loads OpenSSL
 
     keys = [hmac.digest(secret.private_key, b"raftctl file digests", "sha256") for secret in node.secrets]
@@ -152,10 +219,14 @@ def sign(node: NodeConfig, fingerprints: Mapping[str, bytes], errors: dict[str, 
     def digests(message: bytes) -> str:
         return " ".join(hmac.digest(key, message, "sha256")[:_DIGEST_BYTES].hex() for key in keys)
 
-    by_path = {
-        printable(path): digests(os.fsencode(path) + b"\0" + each) for path, each in fingerprints.items()
-    }
-    return FileDigests(node.same, tuple(digests(b"").split()), by_path, errors)
+    by_path = {}
+    for path, each in fingerprints.items():
+        message = os.fsencode(path) + b"\0" + each
+        behind = targets and targets.get(path)
+        by_path[printable(path)] = digests(message) + (
+            " " + digests(message + b"\0" + behind) if behind else ""
+        )
+    return FileDigests(node.same, tuple(digests(b"").split()), by_path, errors, follows_links=True)
 
 
 def printable(path: str) -> str:

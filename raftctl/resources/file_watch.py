@@ -29,6 +29,7 @@ class _Scan:
         started_ns = time.thread_time_ns()
         mounts = file_digests.managed_mounts(self.node)
         fingerprints = {}
+        targets = {}
         errors = {}
         for path in file_digests.listed_paths(self.node):
             self.path = path
@@ -36,9 +37,10 @@ class _Scan:
             if tree.error:
                 errors[path] = tree.error
             else:
-                fingerprints[path] = tree.summarize()
+                fingerprints[path] = file_digests.summarize(tree.files)
+                targets[path] = file_digests.summarize(tree.targets)
         self.cpu_ns = time.thread_time_ns() - started_ns
-        return file_digests.sign(self.node, fingerprints, errors)
+        return file_digests.sign(self.node, fingerprints, errors, targets)
 
 
 class FileWatch:

@@ -184,7 +184,7 @@ def compute_shared(directory):
     safeguards = {"fence": {**script, "required": True}, "alert": script, "monitor": script}
     node = _load(directory, **_SCRIPT_KEYS, **safeguards).nodes[0]
     node = node._replace(same=("/etc/app",), secrets=(Secret(b"key", b""), Secret(b"next", b"")))
-    signed = file_digests.sign(node, {"/etc/app": tree.summarize()}, {})
+    signed = file_digests.sign(node, {"/etc/app": file_digests.summarize(tree.files)}, {})
     items = {b"a": (b"\x00\xff", 3), b"b": (b"new", 11)}
     return {
         "deployment": deployment,

@@ -40,6 +40,8 @@ def cluster(tmp_path, monkeypatch):
             host.etc.mkdir(parents=True)
             (host.etc / "web.conf").write_text("password one")
             (host.etc / "web.conf.bak").write_text(host.address)
+            (directory / "site/www.pem").write_text("expired")
+            (host.etc / "www.pem").symlink_to("../www.pem")
             host.systemd = FakeSystemctl(directory / "bin")
             host.environment.update(
                 SITE=str(directory), PATH=f"{host.systemd.directory}:{os.environ['PATH']}"
@@ -78,6 +80,13 @@ def test_edit_on_one_server_is_reported_during_a_rotation_and_moves_nothing(clus
     wait_for(lambda: has_compared(leader, (1, 2)), "the standby uses both keys")
     wait_for(lambda: "edit_pending" not in leader.problem_codes(), "the standby has reported its reload")
     assert not leader.problem_codes()
+    (leader.etc / "www.pem").write_text("renewed")
+    reload(leader)
+    wait_for(lambda: standby.problem_codes() == ["files_differ"], standby.log_text)
+    assert [text.partition(":")[0] for _, text in doctor(standby)] == ["/site/etc/www.pem"]
+    (standby.etc / "www.pem").write_text("renewed")
+    reload(standby)
+    wait_for(lambda: not standby.problem_codes(), standby.log_text)
     (leader.etc / "web.conf").write_text("password two")
     reload(leader)
     wait_for(lambda: standby.problem_codes() == ["files_differ"], standby.log_text)

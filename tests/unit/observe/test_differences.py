@@ -37,8 +37,8 @@ def safeguards(**keys):
     return {"safeguards": describe_safeguards(NODE._replace(**keys))}
 
 
-def digests(contents, *secrets, same=("/etc",), errors=()):
-    return sign(NODE._replace(same=same, secrets=secrets or (KEY_A,)), contents, dict(errors))
+def digests(contents, *secrets, same=("/etc",), errors=(), targets=None):
+    return sign(NODE._replace(same=same, secrets=secrets or (KEY_A,)), contents, dict(errors), targets)
 
 
 def files(content, *secrets, **options):
@@ -110,6 +110,26 @@ def test_path_with_an_error_is_reported_for_its_host_and_does_not_differ():
 def findings(**servers):
     listings = {name: FileListing(each) for name, each in servers.items()}
     return [(each.code.value, each.render().problem) for each in compare_files(listings)]
+
+
+@pytest.mark.parametrize("theirs", [{"/etc": b"expired"}, {}])
+@pytest.mark.parametrize("keys", [[KEY_A], [KEY_B, KEY_A]])
+def test_the_files_behind_links_are_compared(theirs, keys):
+    one = files(b"a", *keys, targets={"/etc": b"renewed"})
+    other = files(b"a", targets=theirs)
+    assert [each.code for each in problems(one, other)] == [ProblemCode.FILES_DIFFER]
+    assert findings(h1=one["files"], h2=other["files"]) == [("file_differs", "/etc: differs on h1 vs. h2")]
+    assert not problems(one, files(b"a", targets={"/etc": b"renewed"}))
+
+
+@pytest.mark.parametrize("keys", [[KEY_A], [KEY_B, KEY_A]])
+def test_beside_2_0_links_are_compared_only_by_name(keys):
+    ours = files(b"a", *keys, targets={"/etc": b"renewed"})
+    old = files(b"a", *keys)["files"]._replace(follows_links=False)
+    assert not problems(ours, {"files": old}) and not findings(h1=ours["files"], h2=old)
+    assert problems(files(b"b", *keys, targets={"/etc": b"renewed"}), {"files": old})
+    # 2.0.0 pairs the words with the keys, and ignores the rest.
+    assert ours["files"].digests["/etc"].startswith(old.digests["/etc"] + " ")
 
 
 def test_doctor_names_each_file_and_its_hosts():

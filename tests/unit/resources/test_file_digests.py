@@ -12,7 +12,7 @@ from support.keys import KEY_A, KEY_B
 from raftctl.config import locate
 from raftctl.config.schema import NodeConfig
 from raftctl.resources import file_digests
-from raftctl.resources.file_digests import Tree
+from raftctl.resources.file_digests import Tree, summarize
 from raftctl.resources.systemd import dropins
 from raftctl.util.addresses import Address
 
@@ -48,12 +48,12 @@ def names(path, same=(), mounts=()):
     ],
 )
 def test_only_names_contents_and_link_targets_count(etc, edit, is_different):
-    before = Tree(str(etc), ()).summarize()
+    before = summarize(Tree(str(etc), ()).files)
     edit(etc)
-    assert (Tree(str(etc), ()).summarize() != before) == is_different
+    assert (summarize(Tree(str(etc), ()).files) != before) == is_different
 
 
-def test_special_files_are_skipped_and_links_are_not_followed(etc, monkeypatch):
+def test_special_files_are_skipped_and_their_links_count_by_name(etc, monkeypatch):
     monkeypatch.chdir(etc)
     os.mkfifo("fifo")
     with socket.socket(socket.AF_UNIX) as listener:
@@ -61,6 +61,68 @@ def test_special_files_are_skipped_and_links_are_not_followed(etc, monkeypatch):
     for name, target in ("loop", "loop"), ("up", ".."), ("zero", "/dev/zero"):
         (etc / name).symlink_to(target)
     assert names(etc) == ["link", "loop", "main.conf", "sites/one", "up", "zero"]
+    (etc.parent / "outside").symlink_to(etc / "main.conf/below")
+    os.mkfifo(etc.parent / "pipe")
+    for name in "outside", "pipe", "missing":
+        (etc / f"to-{name}").symlink_to(f"../{name}")
+    assert not Tree(str(etc), ()).targets
+
+
+@pytest.fixture
+def certificate(etc, tmp_path):
+    """A file that /etc/www.pem reaches through two more links, as certbot lays them out."""
+    (tmp_path / "acme/live").mkdir(parents=True)
+    (tmp_path / "acme/1.pem").write_text("old")
+    (tmp_path / "acme/live/www.pem").symlink_to("../1.pem")
+    (tmp_path / "tls").symlink_to(tmp_path / "acme/live")
+    (etc / "www.pem").symlink_to("../tls/www.pem")
+    return tmp_path / "acme/1.pem"
+
+
+def test_the_file_behind_a_link_counts_apart_from_what_2_0_compares(etc, certificate):
+    before = Tree(str(etc), ())
+    certificate.write_text("new")
+    after = Tree(str(etc), ())
+    assert list(after.targets) == [f"{etc}/www.pem"]
+    assert after.targets != before.targets and summarize(after.files) == summarize(before.files)
+
+
+@pytest.mark.parametrize("target", ["/proc/version", "/proc/self/exe", "/sys/kernel/uevent_seqnum"])
+def test_a_link_to_the_state_of_a_host_is_not_followed(etc, target):
+    (etc / "state").symlink_to(target)
+    assert not Tree(str(etc), ()).targets
+
+
+@pytest.mark.parametrize("place", ["acme", "acme/live", "acme/1.pem", "tls"])
+def test_a_link_is_not_followed_into_or_through_a_mount_or_an_exclusion(etc, certificate, place):
+    assert not Tree(str(etc), (), [f"{etc.parent}/{place}"]).targets
+    assert not Tree(str(etc), [f"!{etc.parent}/{place}"]).targets
+
+
+def test_an_exclusion_also_holds_for_a_link_below_an_alias(etc, certificate, tmp_path):
+    (tmp_path / "alias").symlink_to(etc)
+    (etc / "default.pem").symlink_to("www.pem")
+    assert len(Tree(f"{tmp_path}/alias", ()).targets) == 2
+    assert not Tree(f"{tmp_path}/alias", [f"!{tmp_path}/alias/www.pem"]).targets
+
+
+def test_links_past_the_size_limit_count_by_name_in_the_same_order_on_all_hosts(
+    etc, certificate, monkeypatch
+):
+    for name in "cab":
+        (etc / name).symlink_to(certificate)
+    monkeypatch.setattr(file_digests, "BYTE_LIMIT", 2 + 2 * len("old"))
+    tree = Tree(str(etc), ())
+    assert (tree.error, len(tree.files), list(tree.targets)) == ("", 7, [f"{etc}/a", f"{etc}/b"])
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs files of another user")
+def test_p8_the_link_of_another_user_reveals_only_that_users_files(etc, certificate):
+    os.lchown(certificate.parent / "live/www.pem", 4242, -1)
+    tree = Tree(str(etc), ())
+    assert (tree.targets, tree.unread) == ({f"{etc}/www.pem": b"size 3"}, [f"{etc}/www.pem"])
+    os.chown(certificate, 4242, -1)
+    assert not Tree(str(etc), ()).unread
 
 
 def test_listed_path_may_be_a_file_or_a_link(etc, tmp_path):
@@ -119,7 +181,7 @@ def test_unreadable_file_counts_by_its_size(etc, monkeypatch):
     before = Tree(str(etc), ())
     assert sorted(before.unread) == [f"{etc}/main.conf", f"{etc}/sites"]
     (etc / "main.conf").write_text("longer")
-    assert Tree(str(etc), ()).summarize() != before.summarize()
+    assert summarize(Tree(str(etc), ()).files) != summarize(before.files)
     assert Tree(str(etc / "sites"), ()).error == "permission denied"
 
 
