@@ -227,6 +227,7 @@ class _Deployment:
                 {**site.files[host], **extra},
                 reverts.name_operator(),
                 has_original=each.config == site.witnesses.get(host),
+                is_private=host in site.private,
             )
             for host, each in facts.items()
         }

@@ -40,6 +40,8 @@ class WantedFiles(NamedTuple):
     secret_name: str = ""
     is_rollback: bool = False
     has_original: bool = False
+    hides_config: bool = False
+    """config.json must become private, so it is written even if its content is the same."""
 
 
 class WantedSettings(NamedTuple):
@@ -84,7 +86,8 @@ def compare(
     """
     record = host.record
     program = host.program
-    differing = tuple(name for name, file in wanted.files.items() if host.files.get(name) != file)
+    kept = {**host.files, CONFIG: None} if wanted.hides_config else host.files
+    differing = tuple(name for name, file in wanted.files.items() if kept.get(name) != file)
     writes = tuple(wanted.files) if settings.has_new_user else differing
     installs = bool(program.path) and not (wanted.is_rollback or host.has_this_program)
     is_stale = record.is_program_new or host.daemon_version != program.version

@@ -37,6 +37,7 @@ class SiteDirectory(NamedTuple):
     secret_name: str  # "" if the configuration keeps its secret elsewhere
     needs_secret: bool
     lacks_password: str = ""  # the servers' built-in agent, if they have no file with its password
+    private: tuple[str, ...] = ()  # the hosts whose config.json not every user may read
 
     @property
     def servers(self) -> list[str]:
@@ -81,6 +82,7 @@ def read_directory(path: str, added: dict[str, SiteFile] | None = None) -> SiteD
         secret_name,
         needs_secret=bool(secret_name) and ("secretfile" in keys or not keys.get("insecure")),
         lacks_password=max(_lacks_password(node, files) for node, files, _ in chosen.values()),
+        private=tuple(host for host, (node, _, _) in chosen.items() if is_private(node.path)),
     )
 
 
@@ -89,6 +91,10 @@ def list_settings_files(node: NodeConfig) -> list[str]:
     layout = node.replication.builtin if node.replication else None
     names = layout.SETTINGS_FILES if layout else ()
     return [*names, *(f"{_HOSTS}{node.address.host}/{name}" for name in names)]
+
+
+def is_private(path: str) -> bool:
+    return os.path.exists(path) and not os.stat(path).st_mode & 0o004
 
 
 def _lacks_password(node: NodeConfig, files: dict[str, SiteFile]) -> str:

@@ -16,7 +16,7 @@ from raftctl import actions
 from raftctl.cli.commands import LONGEST_REPLY_S
 from raftctl.cli.deploy import bootstrap, comparison, host_state, reverts
 from raftctl.cli.deploy.comparison import CurrentHost, WantedFiles, WantedSettings
-from raftctl.cli.deploy.directory import ETC
+from raftctl.cli.deploy.directory import ETC, is_private
 from raftctl.cli.deploy.host_state import HostProgram
 from raftctl.cli.deploy.messages import CONFIG, HostChange, SiteFile, Stage
 from raftctl.cli.install import (
@@ -66,6 +66,7 @@ class StagedFiles(NamedTuple):
     edited_probes: tuple[str, ...]  # "check" or "monitor", if a script of theirs is replaced
     parts: reverts.DeployedParts
     has_new_user: bool  # so every file needs another owner
+    hides_config: bool
 
 
 def stage(request: Stage, secret_name: str) -> StagedFiles:
@@ -74,7 +75,8 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         raise UsageError("this host does not run systemd")
     record = host_state.read_record()
     files = _restore_files(record, secret_name) if request.files is None else _keep_run_bits(request.files)
-    wanted = WantedFiles(files, secret_name, request.files is None, request.has_original)
+    hides_config = request.is_private and not is_private(DEFAULT_CONFIG)
+    wanted = WantedFiles(files, secret_name, request.files is None, request.has_original, hides_config)
     status = host_state.ask_status()
     _, unit = installed_unit.find_unit(DEFAULT_CONFIG)
     _check_daemon(status, unit)
@@ -103,6 +105,7 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         () if wanted.is_rollback else comparison.find_edited_probes(host, loaded, change.writes),
         settings.parts,
         settings.has_new_user,
+        hides_config,
     )
 
 

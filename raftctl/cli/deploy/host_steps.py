@@ -17,7 +17,7 @@ from typing import Callable
 from raftctl import actions
 from raftctl.cli import output
 from raftctl.cli.deploy import bootstrap, host_state
-from raftctl.cli.deploy.directory import ETC, list_settings_files
+from raftctl.cli.deploy.directory import ETC, is_private, list_settings_files
 from raftctl.cli.deploy.host_check import SYSTEMD, StagedFiles, find_running
 from raftctl.cli.deploy.host_state import ask_status, entry_of, read_record, write_record
 from raftctl.cli.deploy.messages import CONFIG, CommandMessage, Conclude, SiteFile, StepKind, read_message
@@ -214,7 +214,8 @@ class StepRunner:
     def _write_files(self, wanted: dict[str, SiteFile]) -> None:
         # The configuration goes last, because it may name the others.
         names = sorted(wanted, key=lambda name: name == CONFIG)
-        names = [n for n in names if self._staged.has_new_user or host_state.read_file(n) != wanted[n]]
+        forced = names if self._staged.has_new_user else [CONFIG] if self._staged.hides_config else []
+        names = [name for name in names if name in forced or host_state.read_file(name) != wanted[name]]
         files = {name: wanted[name] for name in names}
         if not files:
             return
@@ -234,8 +235,8 @@ class StepRunner:
         if name == self._staged.secret_name:
             owner = (user.pw_uid, owner[1])
             mode = 0o600
-        elif name == CONFIG and (not os.path.exists(path) or os.stat(path).st_mode & 0o004):
-            mode |= 0o044  # unless the operator has hidden it
+        elif name == CONFIG and not (self._staged.hides_config or is_private(path)):
+            mode |= 0o044
         make_parents(path)
         temporary = os.path.join(os.path.dirname(path), ".deploying")
         write_atomic(temporary, file.content, mode)

@@ -54,6 +54,7 @@ class Stage(NamedTuple):
     files: Optional[dict[str, SiteFile]]
     operator: str = ""
     has_original: bool = False  # this witness has the very config.json from which the new one was derived
+    is_private: bool = False  # the operator's config.json is, so the host's must be
 
 
 class HostChange(NamedTuple):

@@ -167,6 +167,23 @@ def test_a_rollback_after_an_upgrade_does_not_undo_an_earlier_edit(hosts):
     refuse(hosts, "--rollback", status=NO, says="raftctl help upgrade")
 
 
+def test_a_private_configuration_stays_private(hosts):
+    def find_modes():
+        return [(hosts.etc(name) / "config.json").stat().st_mode & 0o777 for name in hosts.names]
+
+    hosts.configure(logLevel="info")
+    hosts.deploy()
+    write(hosts.site / f"hosts/{hosts.names[1]}/config.json", json.dumps(hosts.config), 0o640)
+    hosts.deploy()
+    assert find_modes() == [0o644, 0o600, 0o644]
+    (hosts.site / "config.json").chmod(0o600)
+    hosts.deploy()
+    assert find_modes() == [0o600] * 3
+    assert "nothing to deploy" in hosts.deploy("--dry-run")
+    for name in hosts.names:
+        (hosts.etc(name) / "config.json").chmod(0o644)
+
+
 def test_a_failure_on_one_host_changes_none(hosts):
     first, second, _ = hosts.names
     hosts.configure(fence="/etc/raftctl/up.sh")

@@ -343,6 +343,36 @@ def files(site):
     site.refuse(status=2, says=["h9"])
 
 
+def private(site):
+    """A private config.json stays so, also in a rollback. Users get the status, and `raft` can start."""
+
+    def expect_private(mode):
+        expect(
+            [site.files(host)["config.json"] for host in HOSTS] == [mode] * len(HOSTS), "it has another mode"
+        )
+        site.settle()
+        site.on(HOSTS, f"! runuser -u admin -- cat {ETC}config.json")
+        site.on(HOSTS, "runuser -l admin -c 'raftctl state && raftctl status | grep \"no problems\"'")
+        site.on(HOSTS, "! runuser -l admin -c 'raftctl status --json; raftctl history' | grep confidential")
+
+    site.install(services=None)
+    site.configure(alert="true confidential")
+    (site.directory / "config.json").chmod(0o600)
+    site.deploy()
+    expect_private("600 root")
+    site.on(HOSTS, "usermod -aG raftctl admin && runuser -l admin -c 'raftctl once job --per day -- true'")
+    site.on(HOSTS, "gpasswd -d admin raftctl")
+    site.deploy("--rollback")
+    expect_private("600 root")
+    site.on(HOSTS, "useradd --system raft && systemctl stop raftctl")
+    site.configure(user="raft", hardened=True)
+    (site.directory / "config.json").chmod(0o600)
+    site.deploy()
+    site.lab.switch("kill", *HOSTS)
+    site.lab.switch("boot", *HOSTS)
+    expect_private("640 root")
+
+
 def service_user(site):
     """A hardened service that does not run as root can read its files, also after a rotation."""
     site.on(HOSTS, "useradd --system raft")
@@ -499,5 +529,5 @@ STEPS = (
     *(first, sudo, prompts, jump_host, wheel, package),
     *(changes, mistakes, rollback, undo, drained),
     *(upgrade, old_hazard, paused, members, dead_host, rotation),
-    *(adoption, operators, foreign, files, service_user, new_user, times),
+    *(adoption, operators, foreign, files, private, service_user, new_user, times),
 )
