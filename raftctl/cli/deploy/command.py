@@ -30,6 +30,7 @@ from raftctl.cli.deploy.messages import (
 )
 from raftctl.cli.deploy.plan import AllChanges, AllFacts, DeployStep
 from raftctl.cli.deploy.session import AgentSession, OwnProgram
+from raftctl.cli.deploy.transcript import Transcript, show
 from raftctl.config.builtin_agents import AGENTS
 from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError, join_clauses
 from raftctl.util.exit_status import DONE
@@ -55,8 +56,10 @@ def run(options: argparse.Namespace) -> int:
     with contextlib.ExitStack() as cleanup:
         for session in sessions.values():
             cleanup.callback(session.close)
+        transcript = Transcript()
+        cleanup.callback(transcript.show_warnings)
         try:
-            _Deployment(options, site, sessions, skipped).run()
+            _Deployment(options, site, sessions, skipped, transcript).run()
         except KeyboardInterrupt:
             output.report(f"interrupted; a step that has begun goes on; {_REPEAT}")
             raise
@@ -71,10 +74,6 @@ def _adding(outcome: str) -> Iterator[None]:
     except RaftctlError as error:
         error.outcome = join_clauses(error.outcome, outcome)
         raise
-
-
-def _show(host: str, text: str) -> None:
-    output.line(output.escape(f"{host}: {text}" if host else text, keep="\\"))
 
 
 def _on_all(hosts: Iterable[str], work: Callable[[str], ResultT]) -> dict[str, ResultT]:
@@ -114,10 +113,12 @@ class _Deployment:
         site: SiteDirectory,
         sessions: dict[str, AgentSession],
         skipped: Sequence[str],
+        transcript: Transcript,
     ) -> None:
         self._options = options
         self._site = site
         self._sessions = sessions
+        self._transcript = transcript
         self._secret = SiteSecret(site, skipped, is_dry_run=options.dry_run)
         self._has_steps = False
         self._first_primary = ""
@@ -146,6 +147,7 @@ class _Deployment:
                 self._has_steps = True
                 if not self._options.dry_run:
                     self._deploy(self._survey(), secret)
+        self._transcript.show_warnings()
         if not self._has_steps:
             output.report("nothing to deploy")
         if not self._options.dry_run:
@@ -153,7 +155,7 @@ class _Deployment:
             host = max(facts, key=lambda host: facts[host].is_running)
             request = Conclude(expected, self._site.addresses.get(self._first_primary, ""))
             _on_all(
-                [host], lambda host: self._sessions[host].call(request, StepOutcome, lambda t: _show("", t))
+                [host], lambda host: self._sessions[host].call(request, StepOutcome, lambda t: show("", t))
             )
 
     def _choose_password(self, facts: AllFacts) -> None:
@@ -183,10 +185,10 @@ class _Deployment:
                 error.cause = f"{host}: {error.cause}"
                 raise
         program = OwnProgram()
-        _on_all(self._sessions, lambda host: self._sessions[host].start(program, lambda t: _show(host, t)))
+        _on_all(self._sessions, lambda host: self._sessions[host].start(program, lambda t: show(host, t)))
 
     def _call(self, host: str, *, request: AgentRequest, reply: type[ResultT]) -> ResultT:
-        return self._sessions[host].call(request, reply, functools.partial(_show, host))
+        return self._sessions[host].call(request, reply, functools.partial(self._transcript.say, host))
 
     def _survey(self) -> AllFacts:
         asks = {
@@ -204,11 +206,11 @@ class _Deployment:
     def _check(self, stages: dict[str, Stage]) -> AllChanges:
         changes = _on_all(stages, lambda host: self._call(host, request=stages[host], reply=HostChange))
         for host, change in changes.items():
-            _show(host, _describe(change))
+            self._transcript.say(host, _describe(change), subject="the check")
         plan.check_vips(changes, self._site.servers)
         databases.check(changes, self._site.servers)
         for host, text in databases.describe(changes, is_dry_run=self._options.dry_run):
-            _show(host, text)
+            self._transcript.say(host, text)
         self._first_primary = self._first_primary or databases.find_first_primary(changes)
         overwritten = [] if self._options.overwrite else list(plan.find_overwritten(changes))
         for line in overwritten:
@@ -219,6 +221,7 @@ class _Deployment:
 
     def _deploy(self, facts: AllFacts, secret: bytes) -> None:
         site = self._site
+        self._transcript.begin_pass()
         extra = {site.secret_name: SiteFile(secret)} if secret else {}
         stages = {
             host: Stage(
@@ -261,6 +264,7 @@ class _Deployment:
             if not hosts:
                 return retry
             output.report("a step has failed; rolling back")
+            self._transcript.begin_pass()
             steps = self._plan_rollback(facts, hosts)
         except RaftctlError as obstacle:
             output.report(f"cannot roll back: {obstacle}")
@@ -289,7 +293,7 @@ class _Deployment:
             planned, current = step.kind.value
             text = planned if self._options.dry_run else current
             for host in step.hosts if text else ():
-                _show(host, text + step.cost)
+                show(host, text + step.cost)
             if not self._options.dry_run:
                 request = Perform(step.kind.name, self._site.addresses.get(step.target, ""))
                 _on_all(step.hosts, functools.partial(self._call, request=request, reply=StepOutcome))

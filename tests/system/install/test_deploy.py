@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pty
+import re
 import shutil
 import signal
 import subprocess
@@ -232,6 +233,16 @@ def test_a_failed_trial_restores_the_previous_files(hosts):
     assert "the edited script of the check fails" in hosts.deploy(status=NO)
     assert hosts.read_all() == before
     assert hosts.status()["state"]["term"] == term
+
+
+def test_a_deployment_says_each_thing_once_and_gives_no_advice_for_apply(bare):
+    bare.configure(events={"leader": "true"}, **{"takeover delay": "200 ms"})
+    first = bare.deploy()
+    bare.configure(monitor={"run": "true", "startPeriod": "0 s"})
+    for text in first, bare.deploy():
+        assert not re.search("untested|raftctl apply|nothing to apply", text), text
+        (warning,) = (line for line in text.splitlines() if "warning: " in line)
+        assert warning.startswith(f"{bare.names[0]}, {bare.names[1]}") and "takeover delay" in warning
 
 
 def test_a_repeated_command_finishes_a_restart_and_then_removes_a_file(hosts):
