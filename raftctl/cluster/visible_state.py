@@ -92,6 +92,7 @@ class NodeStatus(NamedTuple):
     runs_at: str = ""  # the host of the open takeover record, if any
     conflict: OtherCluster | None = None  # the cluster that keeps this one from leading
     lagging: tuple[Instance, ...] = ()
+    outdated: tuple[Instance, ...] = ()  # the members that `deploy` has left with old files
     restart_lock: tuple[bytes, int] | None = None  # the value and revision of `RESTART_LOCK_KEY`
     elections: tuple[Election, ...] = ()  # the latest ones, ending with the current leader's; () if unknown
     is_configuration_committed: bool = False

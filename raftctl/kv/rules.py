@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from raftctl.util.errors import UsageError
 
-# The keys of `once`, `lock` and `svcrestart`, the runs of the `follower` hook, and the database's primary.
+# The keys of `once`, `lock`, `svcrestart` and `deploy`, the runs of the `follower` hook, and the primary.
 OWN_PREFIX = "raftctl/"
 _OWN_PREFIX_BYTES = OWN_PREFIX.encode()
 RESTART_LOCK_KEY = _OWN_PREFIX_BYTES + b"restart"
 FOLLOWER_KEY = _OWN_PREFIX_BYTES + b"follower"
 REPLICATION_KEY = _OWN_PREFIX_BYTES + b"replication"
+# Followed by the host of a server that `deploy` has skipped (P5.10). The value identifies its files.
+OUTDATED_PREFIX = OWN_PREFIX + "outdated/"
 KEY_LIMIT = 1024
 VALUE_LIMIT = 256 * 1024
 

@@ -13,9 +13,11 @@ from typing import Callable
 from scenarios.parse import BadScript, Command, compose, parse
 
 from raftctl.cluster.networks import Network
-from raftctl.cluster.store.requests import RequestKind
+from raftctl.cluster.store.requests import NodeRequest, RequestKind
 from raftctl.config import schema
 from raftctl.failover.causes import Cause, Reason, summarize
+from raftctl.kv.command_format import encode_delete, encode_put
+from raftctl.kv.rules import OUTDATED_PREFIX
 from raftctl.observe.summary import is_critical
 from raftctl.raft.inputs import Timing
 from raftctl.raft.messages import EligibilityReport
@@ -280,6 +282,15 @@ def _transfer(host: Host) -> None:
     )
 
 
+def _mark(*, is_outdated: bool) -> Callable[[Host], None]:
+    def write(host: Host) -> None:
+        key = (OUTDATED_PREFIX + host.name).encode()
+        command = encode_put(key, b"old") if is_outdated else encode_delete(key)
+        _leader(host.world).process.post(("request", NodeRequest(host.number, RequestKind.PROPOSE, command)))
+
+    return write
+
+
 def _downgrade_agent(host: Host) -> None:
     host.database.has_old_agent = True
     host.world.ledger.is_lossless = False
@@ -406,6 +417,8 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "the database crashes on HOST": lambda host: host.database.crash(SECOND // 5),
     "the database loses its data on HOST": lambda host: host.database.erase(SECOND // 5),
     "operator promotes HOST": lambda host: host.world.replication.promote(host, host.database),
+    "a deployment skips HOST": _mark(is_outdated=True),
+    "a deployment reaches HOST": _mark(is_outdated=False),
     "operator drains HOST": lambda host: host.set_drained(True),
     "operator undrains HOST": lambda host: host.set_drained(False),
     "operator transfers to HOST": _transfer,

@@ -22,6 +22,7 @@ from raftctl.cli.deploy.messages import (
     REQUESTS,
     AgentReply,
     Conclude,
+    MarkOutdated,
     OutputLine,
     Stage,
     StepKind,
@@ -70,6 +71,8 @@ def serve() -> None:
             elif isinstance(request, Stage):
                 staged = host_check.stage(request, secret_name)
                 reply = staged.change
+            elif isinstance(request, MarkOutdated):
+                host_steps.mark_outdated(request, _say)
             elif isinstance(request, Conclude):
                 host_steps.conclude(request, _say)
             else:

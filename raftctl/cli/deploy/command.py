@@ -21,6 +21,7 @@ from raftctl.cli.deploy.messages import (
     Conclude,
     HostChange,
     HostSurvey,
+    MarkOutdated,
     Perform,
     SiteFile,
     Stage,
@@ -120,6 +121,8 @@ class _Deployment:
         self._sessions = sessions
         self._transcript = transcript
         self._secret = SiteSecret(site, skipped, is_dry_run=options.dry_run)
+        self._skipped_servers = [host for host in site.servers if host in skipped]
+        self._marks = MarkOutdated()
         self._has_steps = False
         self._first_primary = ""
         self._unsaved_password: tuple[str, AgentLayout, bytes] | None = None  # its description and content
@@ -136,6 +139,7 @@ class _Deployment:
                 self._choose_password(facts)
         if self._options.rollback:
             with _adding(_REPEAT):
+                self._mark_skipped(facts, facts[hosts[0]].base)
                 self._perform_in_rounds(steps, lambda: self._plan_rollback(self._survey(), hosts))
             output.report(f"a rollback leaves the edit in {self._site.path}; undo it before the next deploy")
         else:
@@ -153,7 +157,7 @@ class _Deployment:
         if not self._options.dry_run:
             expected = tuple(self._site.addresses[host] for host in self._sessions if self._has_steps)
             host = max(facts, key=lambda host: facts[host].is_running)
-            request = Conclude(expected, self._site.addresses.get(self._first_primary, ""))
+            request = Conclude(expected, self._site.addresses.get(self._first_primary, ""), self._marks)
             _on_all(
                 [host], lambda host: self._sessions[host].call(request, StepOutcome, lambda t: show("", t))
             )
@@ -235,10 +239,14 @@ class _Deployment:
             for host, each in facts.items()
         }
         with _adding(_REPEAT if self._has_steps else _UNCHANGED):
-            steps = plan.plan_deployment(facts, self._check(stages), site.digest)
+            changes = self._check(stages)
+            steps = plan.plan_deployment(facts, changes, site.digest)
             plan.check_quorum(facts, steps)
             self._secret.save()
             self._save_password()
+            is_edit = any(changes[host].applies for host in site.servers if host in changes)
+            # Adopting files that were installed by hand leaves no server behind.
+            self._mark_skipped(facts, site.digest if is_edit or plan.find_settled(facts) else "")
 
         def plan_again() -> list[DeployStep]:
             return plan.plan_deployment(self._survey(), self._check(stages), site.digest)
@@ -271,7 +279,23 @@ class _Deployment:
             return retry
         with _adding(f"before that, {error}; to finish the rollback, add --rollback"):
             self._perform_in_rounds(steps, lambda: self._plan_rollback(self._survey(), hosts))
+            old = plan.plan_marks(facts, self._skipped_servers, plan.find_settled(facts)).hosts
+            self._send_marks(facts, MarkOutdated(cleared=tuple(self._marks.hosts.keys() - old)))
         return f"the previous files were restored on {', '.join(hosts)}"
+
+    def _mark_skipped(self, facts: AllFacts, deployment: str | None) -> None:
+        """Mark the servers that stay behind, before any switchover. Marks are cleared only at the end."""
+        self._marks = plan.plan_marks(facts, self._skipped_servers, deployment)
+        self._send_marks(facts, self._marks._replace(cleared=()))
+
+    def _send_marks(self, facts: AllFacts, marks: MarkOutdated) -> None:
+        connected = [
+            host
+            for host, each in facts.items()
+            if 2 * len({*each.connected} & {*each.voters}) > len(each.voters)
+        ]
+        if any(marks) and not self._options.dry_run:
+            _on_all(connected[:1], functools.partial(self._call, request=marks, reply=StepOutcome))
 
     def _plan_rollback(self, facts: AllFacts, hosts: Sequence[str]) -> list[DeployStep]:
         changes = self._check({host: Stage(self._site.addresses[host], "", None) for host in hosts})

@@ -24,6 +24,8 @@ from raftctl.config import installed_unit
 from raftctl.config.builtin_agents import AGENTS
 from raftctl.config.locate import DEFAULT_CONFIG, DEPLOY_RECORD, SYSTEM_DATA
 from raftctl.config.schema import Config
+from raftctl.kv.rules import OUTDATED_PREFIX
+from raftctl.net.protocol import CommandError
 from raftctl.observe.report import StatusReply
 from raftctl.observe.restart_recovery import find_sole_host
 from raftctl.resources.database import builtin
@@ -178,6 +180,15 @@ def is_active(status: StatusReply) -> bool:
     return status.state.state == node_states.LEADER
 
 
+def read_outdated() -> dict[str, str]:
+    """Return the marks of `MarkOutdated` in this host's copy of the store, if it has one."""
+    request = actions.ReadRequest(prefix=OUTDATED_PREFIX, stale=True)
+    with contextlib.suppress(CommandError):  # it is not a member
+        entries = find_daemon().call(actions.READ, request, REQUEST_TIMEOUT_S).entries
+        return {each.key.removeprefix(OUTDATED_PREFIX): each.value for each in entries}
+    return {}
+
+
 def survey(address: str, secret_name: str) -> HostSurvey:
     record = read_record()
     secret = read_file(secret_name) if secret_name else None
@@ -205,4 +216,5 @@ def survey(address: str, secret_name: str) -> HostSurvey:
         is_active=is_active(status),
         is_paused=bool(status.pause),
         is_sole=find_sole_host({status.state.address}, status) is not None,
+        outdated=read_outdated(),
     )

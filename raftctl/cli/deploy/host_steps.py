@@ -20,7 +20,15 @@ from raftctl.cli.deploy import bootstrap, host_state
 from raftctl.cli.deploy.directory import ETC, is_private, list_settings_files
 from raftctl.cli.deploy.host_check import SYSTEMD, StagedFiles, find_running
 from raftctl.cli.deploy.host_state import ask_status, entry_of, read_record, write_record
-from raftctl.cli.deploy.messages import CONFIG, CommandMessage, Conclude, SiteFile, StepKind, read_message
+from raftctl.cli.deploy.messages import (
+    CONFIG,
+    CommandMessage,
+    Conclude,
+    MarkOutdated,
+    SiteFile,
+    StepKind,
+    read_message,
+)
 from raftctl.cli.deploy.reverts import HISTORY_LIMIT
 from raftctl.cli.install import database_settings, database_setup, dropin_files, pyz, rolling_restart
 from raftctl.cli.install.systemd_host import remove_file, run_systemctl, write_file
@@ -32,6 +40,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.database.agent_protocol import Farewell
 from raftctl.failover.database.rules import EMPTY, DatabaseRole
 from raftctl.failover.model import ChangeState
+from raftctl.kv.rules import OUTDATED_PREFIX
 from raftctl.net.permissions import find_user
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode
@@ -127,6 +136,20 @@ def _show_copies(say: Say) -> None:
     _wait_until(is_over, _COMMAND_TIMEOUT_S)
 
 
+def mark_outdated(marks: MarkOutdated, say: Say) -> None:
+    """A failure is only a warning, because a cluster without a quorum may need the deployment most."""
+    limit_s = host_state.REQUEST_TIMEOUT_S
+    try:
+        known = host_state.read_outdated()
+        daemon = host_state.find_daemon()
+        for host, files in marks.hosts.items() - known.items():
+            daemon.call(actions.PUT, actions.PutRequest(OUTDATED_PREFIX + host, files), limit_s)
+        for host in known.keys() & marks.cleared:
+            daemon.call(actions.DELETE, actions.DeleteRequest(OUTDATED_PREFIX + host), limit_s)
+    except RaftctlError as error:
+        say(f"warning: cannot record which servers have old files: {error}")
+
+
 def conclude(request: Conclude, say: Say) -> None:
     """Print the status. Raises `TimedOut` unless the cluster serves, and has the expected voters."""
     expected = request.expected
@@ -141,6 +164,7 @@ def conclude(request: Conclude, say: Say) -> None:
     if not is_ready:
         say("waiting for a leader, and for all hosts to join")
         is_ready = _wait_until(is_settled, _SETTLE_S)
+    mark_outdated(request.marks, say)
     if expected:
         _show_copies(say)
         _wait_until(lambda status: not status.problems, _REPORTS_S)

@@ -44,6 +44,7 @@ class HostSurvey(NamedTuple):
     is_open: bool = False  # that deployment has not finished
     config: bytes = b""
     password: bytes = b""  # for the replication of a built-in agent
+    outdated: dict[str, str] = {}  # noqa: RUF012 (never modified); `MarkOutdated.hosts`
 
 
 class Stage(NamedTuple):
@@ -107,6 +108,13 @@ class Perform(NamedTuple):
     target: str = ""
 
 
+class MarkOutdated(NamedTuple):
+    """Tells the cluster that `hosts` have old files, from these deployments, and that `cleared` have not."""
+
+    hosts: dict[str, str] = {}  # noqa: RUF012 (never modified)
+    cleared: tuple[str, ...] = ()
+
+
 class Conclude(NamedTuple):
     """Prints the status, once the cluster serves and has the voters `expected`.
 
@@ -115,6 +123,7 @@ class Conclude(NamedTuple):
 
     expected: tuple[str, ...]
     first_primary: str = ""
+    marks: MarkOutdated = MarkOutdated()
 
 
 class OutputLine(NamedTuple):
@@ -152,7 +161,7 @@ def read_message(line: str) -> CommandMessage:
         return CommandMessage(line)
 
 
-AgentRequest = Union[TakeSurvey, Stage, Perform, Conclude]
+AgentRequest = Union[TakeSurvey, Stage, Perform, MarkOutdated, Conclude]
 AgentReply = Union[HostSurvey, HostChange, OutputLine, StepOutcome]
 REQUESTS: codec.Tagged[AgentRequest] = codec.Tagged(AgentRequest)
 REPLIES: codec.Tagged[AgentReply] = codec.Tagged(AgentReply)

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from raftctl.cli.deploy.messages import HostChange, HostSurvey, StepKind
+from raftctl.cli.deploy.messages import HostChange, HostSurvey, MarkOutdated, StepKind
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import RaftctlError, TimedOut, UsageError
 from raftctl.util.releases import rank
@@ -106,6 +106,31 @@ def plan_forgetting(facts: AllFacts, deployment: str) -> list[DeployStep]:
     """Return the step that keeps a rollback after a mere rotation from undoing the edit before that."""
     has_edit = any(each.deployment != deployment or each.is_open for each in facts.values())
     return [] if has_edit else [DeployStep(StepKind.FORGET, tuple(facts))]
+
+
+def find_settled(facts: AllFacts) -> str | None:
+    """Return the last deployment that the members have finished: "" if none, and None without members."""
+    outdated = _read_outdated(facts)
+    members = [each for host, each in facts.items() if each.cluster_id and host not in outdated]
+    finished = [(each.base or "") if each.is_open else each.deployment for each in members]
+    return max(finished, key=finished.count, default=None)
+
+
+def plan_marks(facts: AllFacts, skipped: Sequence[str], deployment: str | None) -> MarkOutdated:
+    """Return which of the `skipped` servers have old files once all other hosts have `deployment` (P5.10).
+
+    One that is not marked yet has the files of `find_settled`, unless it may have been lost halfway through
+    a deployment.
+    """
+    known = _read_outdated(facts)
+    usual = "unknown" if any(each.is_open for each in facts.values()) else find_settled(facts)
+    held = {host: known.get(host, usual) for host in skipped}
+    old = {host: files for host, files in held.items() if files is not None and files != deployment}
+    return MarkOutdated(old, tuple(sorted({*facts, *known} - {*old})))
+
+
+def _read_outdated(facts: AllFacts) -> dict[str, str]:
+    return max(facts.values(), key=lambda each: (each.is_active, len(each.connected))).outdated
 
 
 def find_overwritten(changes: AllChanges) -> Iterator[str]:

@@ -31,10 +31,12 @@ from raftctl.failover.follower_hook import wait_ns
 from raftctl.failover.model import Eligibility, Notice, Report, State
 from raftctl.failover.notices import decode_notice, encode_notice
 from raftctl.kv.locks import DRILL_KEY, DRILL_TTL_MS
+from raftctl.kv.rules import OUTDATED_PREFIX
 from raftctl.kv.takeover_record import Pause, Record, encode_done
 from raftctl.raft.core import Core
 from raftctl.raft.inputs import LEADER, Decision, EligibilityChanged, Move, Proposed, Rejected, Resigned, View
 from raftctl.raft.messages import TAKEOVER, Instance
+from raftctl.util.addresses import parse
 from raftctl.util.instants import LONG_AGO, Instant, later
 from raftctl.util.quantities import MILLISECOND
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -230,6 +232,8 @@ class LeaderRole:
                 penalty=max(rating.penalty, _PENALTIES[Eligibility.LAST_RESORT]),
                 outlook=_PENALTIES[Eligibility.UNHEALTHY] if self._reach.is_suspected else rating.outlook,
             )
+        if self._own in self.outdated:
+            rating = rating._replace(penalty=max(rating.penalty, _PENALTIES[Eligibility.LAST_RESORT]))
         is_stable = rating.may_lead and not rating.penalty and self._core.view().leader is not None
         if not is_stable or self._preempt_delay_ns is None:
             self._preempt_at = None
@@ -248,6 +252,15 @@ class LeaderRole:
             self._rating = rating
             self._core.step(now, rating)
         return None if may_preempt else preempt_at
+
+    @property
+    def outdated(self) -> tuple[Instance, ...]:
+        """The members that `deploy` has left with old files (P5.10)."""
+        return tuple(
+            member.instance
+            for member in self._core.configuration.members
+            if self._applier.store.get((OUTDATED_PREFIX + parse(member.address).host).encode())
+        )
 
     def _find_end_of_drill(self, now: Instant) -> Instant:
         """Return until when a drill suspends preemption, which would not wait for a standby's monitors."""
@@ -334,13 +347,28 @@ class LeaderRole:
             )
             return now.plus(_SUCCESSOR_POLL_NS) if self._awaits_leadership else None
         self._yield_at = None
-        if core.role != LEADER or not duplicates or not self._is_current or self._switchovers.is_busy:
+        if core.role != LEADER or not self._is_current or self._switchovers.is_busy:
+            return None
+        if not duplicates:
+            self._yield_to_newer_files(now)
             return None
         ready = [each for each in duplicates if core.why_no_transfer(now, each) is None]
         if ready and (self._switchover_at is None or now.reached(self._switchover_at)):
             self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
             self._switchovers.request(0, ready[0], f"{self._name(ready[0])} already runs the services", None)
         return now.plus(_SUCCESSOR_POLL_NS)
+
+    def _yield_to_newer_files(self, now: Instant) -> None:
+        """Undo an election that this host has won by its log, or before it knew that its files are old."""
+        core = self._core
+        was_chosen = core.view().released_term == core.term - 1
+        if was_chosen or self._own not in self.outdated or self._takeover.has_begun(self._record, core.term):
+            return
+        successor = core.best_successor(now)
+        is_due = self._switchover_at is None or now.reached(self._switchover_at)
+        if successor and is_due and core.report_of(successor).penalty < _PENALTIES[Eligibility.LAST_RESORT]:
+            self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
+            self._switchovers.request(0, successor, f"{self._name(successor)} has newer files", None)
 
     def _may_soon_lead(self, report: Report) -> bool:
         """Return True if this host is eligible, or only has yet to finish its first checks."""

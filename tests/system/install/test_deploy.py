@@ -202,7 +202,7 @@ def test_a_failure_on_one_host_changes_none(hosts):
     refuse(hosts, status=NO, says=f"{second}: /etc/raftctl/up.sh")
     (hosts.top / second / "down").touch()
     refuse(hosts, status=UNREACHABLE, says=f"--skip {second}")
-    hosts.deploy("--skip", second)
+    assert f"{second}: has old files" in hosts.deploy("--skip", second)
     (hosts.top / second / "down").unlink()
     assert "no problems" in hosts.deploy("--overwrite")
     assert hosts.read_all()[first] == hosts.read_all()[second]

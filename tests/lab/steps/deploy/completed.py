@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 from harness import forms, mixed_versions
-from harness.hosts import ETC, HOSTS, RAFTCTL, SECRET, expect, in_parallel
+from harness.hosts import ETC, HOSTS, RAFTCTL, SECRET, expect, in_parallel, wait_for
 from support.keys import KEY_B
 
 from raftctl.util.secret import parse_secrets
@@ -446,6 +446,52 @@ def dead_host(site):
         expect(site.settle() == standby, "the new host cannot take over")
 
 
+def skipped(site):
+    """Of three servers, one that has missed an edit takes over last, until its files are the others' again."""
+
+    def expect_outdated(*hosts):
+        def is_reported():
+            problems = site.status("h3")["problems"]
+            return [each["host"] for each in problems if each["code"] == "files_outdated"] == [*hosts]
+
+        wait_for(f"status reports old files on {hosts}", is_reported)
+
+    site.configure(clusterNodes=HOSTS, witness=None)
+    site.install_by_hand(program=site.earlier_release())
+    site.settle()
+    site.deploy("--skip", "h2")  # only an upgrade
+    expect_outdated()
+    site.configure(logLevel="info")
+    site.deploy("--skip", "h2")
+    expect_outdated("h2")
+    site.deploy("--overwrite")
+    site.settle()
+    site.run("h1", "raftctl transfer h1")
+    with site.client():
+        site.configure(monitor=WRONG_MONITOR)
+        site.deploy("--skip", "h2", status=1, says=["the previous files were restored"])
+        expect_outdated()
+        site.configure(monitor=None, logLevel="debug")
+        site.deploy("--skip", "h2")
+        expect_outdated("h2")
+        site.deploy("--skip", "h2", "--rollback")
+        expect_outdated()
+        site.deploy("--skip", "h1")
+        expect_outdated("h1")
+        site.deploy()
+    site.configure(logLevel="info", **{RESTART_KEY: "4 s"})
+    with site.client(interruptions=1):
+        site.deploy("--skip", "h2", says=["h3 leads"])
+    site.lab.switch("kill", "h3")
+    site.run(
+        "h1", "until systemctl -q is-active nginx; do sleep 0.2; done"
+    )
+    site.lab.switch("boot", "h3")
+    with site.client():
+        site.deploy()
+        expect(site.expect_deployed() == "h1", "the resources have moved")
+
+
 def rotation(site):
     """--rotate-secret interrupts nothing. A secret that would lock members out is refused."""
     leader, standby = site.install()
@@ -528,6 +574,6 @@ def times(site):
 STEPS = (
     *(first, sudo, prompts, jump_host, wheel, package),
     *(changes, mistakes, rollback, undo, drained),
-    *(upgrade, old_hazard, paused, members, dead_host, rotation),
+    *(upgrade, old_hazard, paused, members, dead_host, skipped, rotation),
     *(adoption, operators, foreign, files, private, service_user, new_user, times),
 )

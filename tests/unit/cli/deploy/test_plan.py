@@ -257,3 +257,35 @@ def test_a_unit_that_ran_on_one_host_never_runs_on_two_in_a_rollback():
 def test_no_unit_is_released_in_a_pause():
     with pytest.raises(RaftctlError, match="raftctl resume"):
         roll_back("h2", facts=everywhere(cluster(), is_paused=True))
+
+
+OPEN = MEMBER._replace(deployment="new", base="old", is_open=True)
+DONE = OPEN._replace(is_open=False)
+BEHIND = {"h1": "old"}
+
+
+@pytest.mark.parametrize(
+    ("member", "known", "deployment", "marked"),
+    [
+        pytest.param(MEMBER, {}, "new", BEHIND, id="an edit"),
+        pytest.param(MEMBER, {}, "old", {}, id="an upgrade, or no change"),
+        pytest.param(DONE, BEHIND, "new", BEHIND, id="a repetition"),
+        pytest.param(OPEN, BEHIND, "new", BEHIND, id="an interruption"),
+        pytest.param(DONE, BEHIND, "newer", BEHIND, id="a second edit"),
+        pytest.param(DONE, BEHIND, "old", {}, id="a return to its files"),
+        pytest.param(DONE, {}, "old", {"h1": "new"}, id="a rollback without it"),
+        pytest.param(OPEN, {}, "old", {"h1": "unknown"}, id="a rollback after it was lost halfway"),
+        pytest.param(MEMBER._replace(deployment=""), {}, "new", {"h1": ""}, id="installed by hand"),
+        pytest.param(HostSurvey(), {}, "new", {}, id="a new cluster"),
+    ],
+)
+def test_p5_a_skipped_server_is_marked_while_its_files_differ(member, known, deployment, marked):
+    facts = dict.fromkeys(("h2", "h3"), member._replace(outdated=known))
+    marks = plan.plan_marks(facts, ["h1"], deployment)
+    assert marks.hosts == marked and ("h1" in marks.cleared) == bool(known and not marked)
+
+
+def test_a_server_that_catches_up_says_nothing_about_the_files_of_another():
+    known = {"h2": "old", "removed": "old"}
+    facts = {"h2": MEMBER._replace(is_active=True, outdated=known), "h3": DONE}
+    assert plan.plan_marks(facts, ["h1"], "new") == ({}, ("h2", "h3", "removed"))
