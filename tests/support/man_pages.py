@@ -45,6 +45,22 @@ def display_block(name, marker):
     return text
 
 
+def cron_jobs():
+    """Return (settings, command) for each job that the manual, the recipe or the README shows for cron."""
+    tables = [text for name in PAGES for text in literals(page(name))]
+    tables.append((TOP / "units/recipes/cron/jobs").read_text(encoding="utf-8"))
+    readme = (TOP / "README.md").read_text(encoding="utf-8")
+    bullet = re.search(r"(?m)^- .*cron.*\n(?:  .*\n)*", readme)[0]
+    tables.append("\n".join(re.findall("`([^`]+)`", bullet)))
+    return [
+        ("".join(re.findall(r"(?m)^[A-Z]+=.*\n", table)), scheduled or bare)
+        for table in tables
+        for scheduled, bare in re.findall(
+            r"(?m)^(?:[\d*]\S* ){5}root (.*)|^(raftctl once .* --per .*)", table
+        )
+    ]
+
+
 def documented_monitors():
     """Return unit → `monitor` for the packages to which `raftctl help tested` gives one."""
     entries = re.findall(r"// (\S+)\n *({.*})", example("raftctl-services.7", "// exim4"))

@@ -8,7 +8,7 @@ import sys
 import pytest
 from support.keys import write_secret
 from support.live.cluster import raftctl
-from support.man_pages import PAGES, literals, page
+from support.man_pages import PAGES, cron_jobs, literals, page
 from support.paths import TOP
 from support.readme import Section
 
@@ -311,6 +311,11 @@ def test_the_manual_lists_the_packages_that_the_lab_tests():
     source = section("raftctl-services.7", "Tested packages and their units")
     listed = table_rows(source)
     assert listed and listed == [tuple(line.split()) for line in tested.splitlines()]
+
+
+def test_every_cron_example_finds_the_programs_in_usr_local():
+    jobs = cron_jobs()
+    assert jobs and [command for settings, command in jobs if "PATH=/usr/local/bin:" not in settings] == []
 
 
 def test_every_lab_program_is_listed_for_the_release_checklist():
