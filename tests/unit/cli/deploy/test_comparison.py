@@ -132,3 +132,8 @@ def test_an_interrupted_deployment_is_applied_again_with_the_units_that_ran_befo
     host = HOST._replace(record=RECORD._replace(is_open=True, running_units=("a.service",)), pending=pending)
     change = compare(host, WANTED, SETTINGS, running_units=("b.service",))
     assert change == UNCHANGED._replace(applies=True, has_trial=True, ran_before=("a.service", "b.service"))
+
+
+def test_a_configuration_that_must_become_private_is_written_again():
+    change = compare(HOST, WANTED._replace(hides_config=True), SETTINGS)
+    assert change == UNCHANGED._replace(writes=(CONFIG,), applies=True)
