@@ -33,6 +33,7 @@ from raftctl.util.fs import file_version, write_atomic
 
 TICK_S = 2.0
 ROUND_S = 10.0
+ARCHIVE_S = 120.0
 # After a promotion, the clients go first.
 _YIELD_S = 0.3
 # This thread takes at most one part in this many of a processor.
@@ -47,9 +48,11 @@ _WAL_LIMIT = (
 _WAL_LIMITS = f"select redo_lsn, pg_last_wal_replay_lsn(), {_WAL_LIMIT} from pg_control_checkpoint()"
 _OVERDUE_SLOTS = f"""select slot_name from pg_replication_slots
     where not active and pg_current_wal_lsn() - restart_lsn > {_WAL_LIMIT} order by 1"""
-# The archiver tries again every minute.
-_UNARCHIVED = """select last_failed_wal from pg_stat_archiver
-    where last_failed_time > greatest(last_archived_time, now() - interval '3 min')"""
+# The statistics count neither a program that is missing nor one that hangs. A promotion reloads the files.
+_UNARCHIVED = """select left(name, -6) from pg_ls_archive_statusdir(), pg_stat_archiver
+    where current_setting('archive_mode') <> 'off' and name like '%.ready' and
+    greatest(last_failed_time, now() - '{} s'::interval)
+        > greatest(last_archived_time, modification, pg_conf_load_time()) order by 1 limit 1"""
 _AWAITS_USUAL_NAME = r"select where current_setting('synchronous_standby_names') ~* '\mraftctl\M'"
 # An earlier release has not granted this.
 _SOURCE = """select pg_conf_load_time(), host(inet_server_addr()), host(inet_client_addr())
@@ -204,10 +207,9 @@ class Inspector:
         if version != self._role_version:
             primary.leave_segment(self._server, copies=1)
             primary.update_role(self._server)
-            restarts.drop_note(self._server)
             self._role_version = version
         found[FindingKind.IDLE_SLOTS] = [name for (name,) in self._server.query(_OVERDUE_SLOTS)]
-        found[FindingKind.ARCHIVE] = [name for (name,) in self._server.query(_UNARCHIVED)]
+        found[FindingKind.ARCHIVE] = [name for (name,) in self._server.query(_UNARCHIVED.format(ARCHIVE_S))]
 
     def _read_owners(self) -> SlotOwners:
         try:

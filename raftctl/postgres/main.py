@@ -62,6 +62,7 @@ class PostgresAgent(DatabaseAgent):
         if call.verb == "promote":
             self._waits.clear()
             state = server.promote(call.promotion, lambda: restarts.lower_limits(server, self._unit))
+            restarts.drop_note(server)
             primary.leave_segment(server, _SEGMENT_COPIES)
             if state.timeline.number == 2 or not self._inspector:
                 primary.update_role(server)
@@ -71,8 +72,6 @@ class PostgresAgent(DatabaseAgent):
             try:
                 state = server.read_state()
             except NeedsRestart:
-                if "hot_standby" in restarts.read_overrides(server):
-                    restarts.override(server, {})
                 self._unit.order("try-restart")
                 raise
             if state.is_primary and call.is_active:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterable, Mapping
 
 from raftctl.agent import programs
-from raftctl.agent.files import read_text, remove_file, update
+from raftctl.agent.files import read_text, update
 from raftctl.postgres.libpq import quote
 from raftctl.postgres.server import PgServer
 from raftctl.postgres.site_rules import LIMITS
@@ -47,7 +47,7 @@ def find_pending(server: PgServer, edited: Iterable[str] = (), conf: str = "") -
     for name, value, source, in_recovery in server.query(
         _CANDIDATES.format(quote(f"{{{','.join(edited)}}}"))
     ):
-        if source == "command line" and name not in LIMITS and name not in read_overrides(server):
+        if source == "command line" and name not in LIMITS and name not in _read_overrides(server):
             continue  # a restart would pass it again
         wanted = None
         with contextlib.suppress(RaftctlError):  # a new value that is invalid counts too
@@ -59,16 +59,13 @@ def find_pending(server: PgServer, edited: Iterable[str] = (), conf: str = "") -
     return pending
 
 
-def read_overrides(server: PgServer) -> list[str]:
+def _read_overrides(server: PgServer) -> list[str]:
     return re.findall("(?m)^([^=]+)=", read_text(server.cluster.overrides_file))
 
 
 def override(server: PgServer, values: Mapping[str, str]) -> None:
-    """Have `start.sh` use `values` instead of the files' until the next call, or a reboot."""
-    path = server.cluster.overrides_file
-    update(path, "".join(f"{name}={value}\n" for name, value in values.items())) if values else remove_file(
-        path
-    )
+    """Have `start.sh` use `values` instead of the files' until a reboot; without hot_standby, only once."""
+    update(server.cluster.overrides_file, "".join(f"{name}={value}\n" for name, value in values.items()))
 
 
 def find_lower(server: PgServer, conf: str = "", floors: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -85,36 +82,30 @@ def note_limits(primary: PgServer, conf: str) -> None:
         primary.query(f"alter role raftctl set raftctl.limits = {quote(limits)}")
 
 
-def _read_note(server: PgServer) -> dict[str, str]:
-    return dict(re.findall(f"({'|'.join(LIMITS)}):([0-9]+)", str(server.query(_NOTED))))
-
-
 def lower_limits(server: PgServer, unit: UnitControl) -> None:
     """Restart and promote the server, if a note asks for lower limits."""
-    noted = _read_note(server)
-    wanted = noted and find_lower(server, floors=noted)
+    noted = dict(re.findall(f"({'|'.join(LIMITS)}):([0-9]+)", str(server.query(_NOTED))))
+    # Without hot_standby, a restore would shut down at its target.
+    wanted = noted and not server.is_restored and find_lower(server, floors=noted)
     if wanted and server.query("select where pg_is_in_recovery()"):
         server.query("alter system set primary_conninfo = ''")
+        old_pid = server.require_postmaster().pid
         override(server, {**wanted, "hot_standby": "off"})
-        try:
-            unit.order("restart")
-            _promote_unready(server)
-        finally:
-            override(server, {})
+        unit.order("restart")
+        _promote_unready(server, old_pid)
 
 
 def drop_note(primary: PgServer) -> None:
-    """Leave one that is still due, because its switchover may be about to begin."""
-    noted = _read_note(primary)
-    if noted and all(int(primary.read_limits()[name]) <= int(value) for name, value in noted.items()):
+    """A note is for one promotion. A later one could lower a limit that nobody wants lowered."""
+    if primary.query(_NOTED):
         primary.query("alter role raftctl reset raftctl.limits")
 
 
-def _promote_unready(server: PgServer) -> None:
+def _promote_unready(server: PgServer, old_pid: int) -> None:
+    """Return once a new server accepts connections. If its first start has failed, it is a hot standby."""
     end_s = time.monotonic() + UNIT_TIMEOUT_S
     asked = 0
-    while not (asked and (found := server.find_postmaster()) and found.phase == "ready"):
-        found = server.find_postmaster()
+    while not ((found := server.find_postmaster()) and found.phase == "ready" and found.pid != old_pid):
         if found and found.phase == "standby" and found.pid != asked:
             # `demote.sh` removes the marker, so this cannot come after it.
             os.link(server.promotion_marker, f"{server.data}/promote")

@@ -26,7 +26,7 @@ _DATABASE_FILES = frozenset(
     (
         *("base", "global", "PG_VERSION", "backup_label", "backup_label.old", "backup_manifest"),
         *("tablespace_map", "tablespace_map.old", "current_logfiles", "postmaster.opts", "postmaster.pid"),
-        *("standby.signal", "recovery.signal", "promote", "logrotate"),
+        *("standby.signal", "recovery.signal", "promote", "logrotate", "backup.manifest"),
         *("postgresql.auto.conf.new", "standby.signal.new"),  # left by an interrupted copy or rewind
     )
 )
@@ -171,14 +171,13 @@ def is_host_file(name: str) -> bool:
 def is_restore(names: Collection[str], *, has_control_file: bool) -> bool:
     """Return True if a data directory with these entries is being restored, or has been.
 
-    pgBackRest has a backup.manifest there while it works, and writes the control file last.
+    pgBackRest removes the control file first, and writes it last.
 
     >>> is_restore(["base"], has_control_file=False), is_restore([], has_control_file=False)
     (True, False)
     """
     is_backup = "backup_label" in names and "standby.signal" not in names
-    is_marked = "raftctl.restored" in names or "backup.manifest" in names
-    return is_backup or is_marked or (bool(names) and not has_control_file)
+    return is_backup or "raftctl.restored" in names or (bool(names) and not has_control_file)
 
 
 def merge_settings(*texts: str) -> str:

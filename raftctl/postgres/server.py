@@ -46,6 +46,7 @@ _STATE = """select case
         else pg_current_wal_flush_lsn() end,
     case when pg_is_in_recovery() and current_setting('recovery_min_apply_delay') = '0'
         then pg_last_wal_replay_lsn() end"""
+_TARGET = "select from pg_settings where name ~ '^recovery_target(_(lsn|name|time|xid))?$' and setting <> ''"
 # Objects that initdb has not created have an OID of at least 16384.
 _MADE = """select from (select oid from pg_database union select oid from pg_roles where rolname <> 'raftctl'
     union select objid from pg_depend union select oid from pg_namespace
@@ -234,6 +235,10 @@ class PgServer:
             ((role, lsn, replayed),) = self.query(_STATE)
         # At the end of an archive, it keeps running restore_command.
         if role and os.path.exists(self._restore_marker):
+            if role == "replica" and self.query(_TARGET):  # a promotion would be fatal
+                raise RaftctlError(
+                    "the archive ends before the recovery target; wait, or choose an earlier one"
+                )
             self._restored_pid = pid
         if not role and pid != self._restored_pid:
             raise RaftctlError(f"PostgreSQL {self.cluster.label} is replaying its WAL")
@@ -267,22 +272,28 @@ class PgServer:
             os.close(os.open(self.promotion_marker, os.O_WRONLY | os.O_CREAT, 0o600))
             self._add_comment(f"raftctl promotion {promotion}")
             prepare()
+            if not os.path.exists(self.promotion_marker):
+                raise RaftctlError("PostgreSQL was demoted during its promotion")
             # pg_promote(true) would look only every 100 ms.
             self.query("select case when pg_is_in_recovery() then pg_promote(false) end", _PROMOTION_S)
             # After a crash, this server must not take WAL from a successor before its data is saved.
             self.query("alter system set primary_conninfo = ''", _PROMOTION_S)
             self.query("select pg_reload_conf()", _PROMOTION_S)
             self._await_promotion()
+            if self.is_restored:  # it may have continued the archive's history file, which lacks the comment
+                self._add_comment(f"raftctl restore {promotion}", is_late=True)
             self.accept_restore()
             os.unlink(self.promotion_marker)
             return self.read_state()
 
-    def _add_comment(self, text: str) -> None:
+    def _add_comment(self, text: str, *, is_late: bool = False) -> None:
         """Replace the history file. After a power loss, an append could leave NUL bytes in it."""
         wal = f"{self.data}/pg_wal"
         path = f"{wal}/{self._timelines.get(wal).number:08X}.history"
         mode = stat.S_IMODE(os.stat(path).st_mode) if os.path.exists(path) else 0o600
-        write_atomic(path, read_bytes(path) + f"# {text}\n".encode(), mode)
+        history = read_bytes(path)
+        at = rules.find_lineage(history).rfind(b"\n") + 1 if is_late else len(history)
+        write_atomic(path, history[:at] + f"# {text}\n".encode() + history[at:], mode)
 
     def _await_promotion(self) -> None:
         started_s = ended_readers_s = time.monotonic()

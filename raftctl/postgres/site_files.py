@@ -21,7 +21,7 @@ from raftctl.postgres.layout import HOST_CONF, SITE_CONF
 from raftctl.postgres.restarts import read_setting
 from raftctl.postgres.server import PgServer
 from raftctl.postgres.site_rules import SiteTexts
-from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.errors import UsageError
 
 # A trial must not disturb the real server, nor need as much memory.
 _TRIAL = (
@@ -131,14 +131,16 @@ class SiteFiles:
 
     def _find_override(self, name: str) -> str:
         """Return what the server reads after the site's files, and has the setting `name`."""
-        with contextlib.suppress(RaftctlError):  # a server that is down leaves no evidence
-            for file, setting in self._server.query("select sourcefile, lower(name) from pg_file_settings"):
-                in_directory = re.search("/conf.d/([^/]+)$", file)
-                if setting == name and file.endswith("/postgresql.auto.conf"):
-                    return "ALTER SYSTEM"
-                if setting == name and in_directory and in_directory[1] > HOST_CONF:
-                    return file
-        return ""
+        main = f"{self._conf}/postgresql.conf"
+        later = {main: re.split(r"(?m)^include_dir *= *'conf\.d'", read_text(main))[-1]}
+        for file in os.listdir(f"{self._conf}/conf.d"):
+            if file > HOST_CONF and file.endswith(".conf"):
+                later[f"{self._conf}/conf.d/{file}"] = read_text(f"{self._conf}/conf.d/{file}")
+        later["ALTER SYSTEM"] = read_text(f"{self._server.data}/postgresql.auto.conf")
+        names = (
+            (file, each) for file, text in later.items() for _, each, _ in site_rules.read_settings(text)
+        )
+        return next((file for file, each in names if each == name), "")
 
 
 def _link(source: str, target: str, names: list[str]) -> None:

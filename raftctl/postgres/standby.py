@@ -164,20 +164,20 @@ class PgStandby:
     def _fetch_copy(self) -> None:
         if self._ask("select from pg_tablespace offset 2"):
             raise RaftctlError("cannot copy a database that has tablespaces")
+        was_restored = self._server.is_restored
         self._directory.clear_new()
         try:
             self._directory.require_room(int(self._ask(_SIZE)[0][0]))
             self._run_tool(
                 "pg_basebackup", "-w", "-d", self._tool_conninfo, "--checkpoint=fast", "--no-manifest"
             )
+            self._keep_restore(is_rebuild=was_restored)  # one may have begun during the copy
         except BaseException:
             self._directory.discard_new()
             raise
 
     def _copy(self, *, is_rebuild: bool = False) -> None:
-        had_data = self._server.has_data
         self._fetch_copy()
-        self._keep_restore(is_rebuild=is_rebuild and had_data)  # which may have begun during the copy
         with self._unit.held():
             self._server.stop()
             if is_rebuild:  # it has streamed past the copy, and may have those writes alone by now

@@ -47,7 +47,9 @@ if [ ! "$is_restore" ] && ! { [ -s "$signal" ] && echo "$control" | grep -q 'clu
     set -- "$@" -c recovery_target_timeline=latest
 fi
 set -- "$@" -c hot_standby=on -c wal_log_hints=on
-if [ -e /run/postgresql/raftctl.options ]; then
-    while IFS= read -r option; do set -- "$@" -c "$option"; done < /run/postgresql/raftctl.options
+options=/run/postgresql/raftctl.options
+if [ -e "$options" ]; then
+    while IFS= read -r option; do set -- "$@" -c "$option"; done < "$options"
+    ! grep -qx hot_standby=off "$options" || rm "$options"  # that start may fail, and the agent may be gone
 fi
 exec "$bin/postgres" "$@"

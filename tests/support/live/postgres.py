@@ -27,7 +27,7 @@ import pytest
 
 from raftctl.agent import programs
 from raftctl.agent.files import read_text
-from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall, AgentSite
+from raftctl.failover.database.agent_protocol import AgentAnswer, AgentCall, AgentSite, SettingsPlan
 from raftctl.postgres import libpq, primary
 from raftctl.postgres.layout import PgCluster
 from raftctl.util import codec
@@ -61,7 +61,7 @@ wal_sender_timeout = 0
 wal_receiver_timeout = 0
 include_dir = 'conf.d'
 """
-_RULES = "local all all trust\nlocal replication all trust\n"
+_RULES = "local all postgres trust\nlocal all all trust\nlocal replication all trust\n"
 _RULES += "host replication,postgres raftctl 127.0.0.0/8 scram-sha-256\n"
 # A job is a file, which `Unit` removes once it is done.
 _SYSTEMCTL = """\
@@ -421,6 +421,31 @@ class PgHost:
         output = self.run("follow", source.address, **options).output
         self.catch_up(source)
         return "copy" if "tablespace" in output else "rewind" if "pg_rewind: Done" in output else "stream"
+
+    def put_settings(self, files):
+        """Replace the site's files on this host, whose name there is h1."""
+        top = self.root / "site"
+        shutil.rmtree(top, ignore_errors=True)
+        (top / "hosts/h1").mkdir(parents=True)
+        for name, text in files.items():
+            (top / name).write_bytes(text.encode())
+        self.site.give(top, *top.rglob("*"))
+
+    def attempt_step(self, step, *arguments, vips=()):
+        """Run a step of `reconfiguration.py`."""
+        site = {"password_file": f"{self.root}/site/postgres.password", "host": "h1", "vips": vips}
+        return self.attempt(step, site, *arguments)
+
+    def run_step(self, step, *arguments):
+        outcome = self.attempt_step(step, *arguments)
+        assert outcome.status == 0, f"{outcome.output}\n{self.read_log()}"
+        return outcome
+
+    def review(self):
+        return codec.decode(SettingsPlan, json.loads(self.run_step("review").line))
+
+    def configure(self, restarts=()):
+        self.run_step("configure", json.dumps(dict(restarts)))
 
     def serve(self, **site):
         agent = ServingAgent(self, AgentSite(**site))

@@ -4,6 +4,7 @@ Each line of the input is a request in JSON. `serve` takes over this process. An
 which saves the imports, and the answer is its exit status.
 """
 
+import contextlib
 import json
 import os
 import shutil
@@ -12,10 +13,21 @@ import sys
 import traceback
 
 from raftctl.agent import programs, verbs
-from raftctl.postgres import data_directory, inspection, libpq, main, server, standby, waiting
+from raftctl.failover.database.agent_protocol import AgentSite
+from raftctl.postgres import (
+    data_directory,
+    inspection,
+    libpq,
+    main,
+    reconfiguration,
+    server,
+    standby,
+    waiting,
+)
 from raftctl.postgres.layout import PgCluster
 from raftctl.postgres.server import PgServer
 from raftctl.postgres.unit import UnitControl
+from raftctl.util import codec
 from raftctl.util.errors import RaftctlError
 
 
@@ -77,6 +89,21 @@ def start_agent(request):
     return agent
 
 
+def run_settings_step(agent, step, site, argument=""):
+    """Unlike a host's step, this has given up root, so it reaches the unit as the agent does."""
+
+    def systemctl(verb, unit):
+        if verb != "restart":
+            agent._server.query("select pg_reload_conf()")
+        elif not (agent._unit.order("restart") and agent._unit.order("start")):
+            raise RaftctlError(f"{unit} has failed")
+
+    reconfiguration.acting_as = contextlib.nullcontext
+    reconfiguration.systemctl = systemctl
+    main.layout.read_site = lambda: agent._server.cluster
+    return json.dumps(codec.encode(main.PostgresCommand().run_setup(step, AgentSite(**site), argument)))
+
+
 def run_verb(request):
     os.setpgid(0, 0)
     output = os.open(request["output"], os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
@@ -89,7 +116,9 @@ def run_verb(request):
     if request["kill_at"]:
         kill_at(request["kill_at"])
     try:
-        print(agent.run(*request["arguments"]), flush=True)
+        arguments = request["arguments"]
+        is_step = arguments[0] in main.PostgresCommand.setup_steps
+        print(run_settings_step(agent, *arguments) if is_step else agent.run(*arguments), flush=True)
     except (RaftctlError, OSError) as error:
         print(error, flush=True)
         return 1
@@ -104,7 +133,7 @@ def launch():
     "".encode("idna")
     for request in map(json.loads, sys.stdin):
         if request["arguments"] == ["serve"]:
-            inspection.TICK_S = inspection.ROUND_S = 0.1
+            inspection.TICK_S = inspection.ROUND_S = inspection.ARCHIVE_S = 0.1
             inspection._DUTY_CYCLE = 5
             start_agent(request).serve(verbs.read_calls())
             os._exit(0)
