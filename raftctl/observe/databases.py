@@ -207,6 +207,8 @@ def why_no_reads(database: DatabaseRow | None, *, is_serving: bool) -> str:
         return "this host has no replicated database"
     if database.role is DatabaseRole.PRIMARY:
         return "the database is the primary"
+    if database.is_restored:  # it is fit while it is chosen
+        return "the database is restored from a backup"
     if database.unfit:
         return f"the database {database.unfit.describe()}"
     if database.activity is DatabaseActivity.SAVING or database.is_rebuilding:

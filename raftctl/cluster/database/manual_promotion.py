@@ -59,7 +59,7 @@ class OperatorChoices(NodeRequestHandler):
         self._chosen_at = (self._chosen_at or now) if self._store.current.chosen else None
         return bool(self._chosen_at and now.reached(self._chosen_at.plus(CHOICE_NS)))
 
-    def on_not_leading(self) -> None:
+    def restart_timer(self) -> None:
         self._chosen_at = None
 
     def submit(self, request: NodeRequest) -> None:

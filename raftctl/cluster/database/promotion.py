@@ -135,7 +135,7 @@ class Promotions:
             self.fitness = self._judge.judge(now, context)
         if self._core.role != LEADER:
             self.exchange.question = ""
-            self.choices.on_not_leading()
+            self.choices.restart_timer()
         return min(
             filter(None, (due, now.plus(_POLL_NS) if self.fitness.is_catching_up else None)),
             default=None,
@@ -196,11 +196,11 @@ class Promotions:
     def _maintain(self, now: Instant) -> Instant | None:
         context = self.fitness.context
         stored = self.store.current
-        has_expired = self.choices.has_expired(now)
-        if has_expired and self.is_serving:
-            self._sampler.amend(now, stored._replace(chosen="", chosen_history=""))
-        elif has_expired and not context.is_holding:
-            self.store.write(now, stored._replace(chosen="", chosen_history=""))
+        if context.is_holding and context.report.state is State.STOPPING:
+            self.choices.restart_timer()  # the switchover to a restored database may take longer
+        if self.choices.has_expired(now):
+            write = self._sampler.amend if context.is_holding else self.store.write
+            write(now, stored._replace(chosen="", chosen_history=""))
         elif context.is_holding and self._is_nominated:
             is_polled = context.report.state in (State.STARTING, State.RUNNING)
             # The lists go first, because commits may be waiting, and a sample waits for any other write.

@@ -1581,8 +1581,8 @@ MUTANTS = (
     Mutant(
         "choice_never_expires",
         "cluster/database/promotion.py",
-        "elif has_expired and not context.is_holding:",
-        "elif False:",
+        "if self.choices.has_expired(now):",
+        "if False:",
         ("unit cluster/database/manual_promotion",),
     ),
     Mutant(
@@ -2201,5 +2201,41 @@ MUTANTS = (
         '"is the primary; first run: raftctl transfer": context.is_holding',
         '"is the primary": False',
         ("unit cluster/database/promotion",),
+    ),
+    # --- P10: restores
+    Mutant(
+        "any_replica_is_chosen_beside_a_primary",
+        "cluster/database/manual_promotion.py",
+        "report and report.position.is_restored and frame",
+        "report and frame",
+        ("unit cluster/database/manual_promotion",),
+    ),
+    Mutant(
+        "restore_must_catch_up",
+        "cluster/database/promotion.py",
+        "if to and to == self.store.current.chosen:",
+        "if False:",
+        ("unit cluster/database/manual_promotion",),
+    ),
+    Mutant(
+        "choice_expires_during_its_switchover",
+        "cluster/database/promotion.py",
+        "if context.is_holding and context.report.state is State.STOPPING:",
+        "if False:",
+        ("unit cluster/database/manual_promotion",),
+    ),
+    Mutant(
+        "choice_never_expires_beside_a_primary",
+        "cluster/database/promotion.py",
+        "if self.choices.has_expired(now):",
+        "if self.choices.has_expired(now) and not context.is_holding:",
+        ("unit cluster/database/manual_promotion",),
+    ),
+    Mutant(
+        "restore_is_the_final_position",
+        "cluster/database/sampling.py",
+        " and not report.position.is_restored",
+        "",
+        ("unit cluster/database/manual_promotion",),
     ),
 )

@@ -1759,4 +1759,26 @@ MUTANTS = (
         "if False:",
         ("unit failover/database/following",),
     ),
+    # --- P10: restores
+    Mutant(
+        "restore_continues_the_last_primary",
+        "failover/database/rules.py",
+        "host != primary.host or position.is_restored",
+        "host != primary.host",
+        ("unit failover/database/rules",),
+    ),
+    Mutant(
+        "restore_is_the_first_primary",
+        "failover/database/rules.py",
+        "and not position.is_restored and all(",
+        "and all(",
+        ("unit failover/database/rules",),
+    ),
+    Mutant(
+        "restore_follows_the_primary",
+        "failover/database/following.py",
+        "if position.is_restored and not data.is_rebuilding:",
+        "if False:",
+        ("unit failover/database/following",),
+    ),
 )

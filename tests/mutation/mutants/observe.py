@@ -133,4 +133,12 @@ MUTANTS = (
         "ProblemCode.NO_STANDBY,",
         ("unit observe/databases",),
     ),
+    # --- P10: restores
+    Mutant(
+        "reads_go_to_a_chosen_restore",
+        "observe/databases.py",
+        'if database.is_restored: return "the database is restored from a backup"',
+        'if False: return "the database is restored from a backup"',
+        ("unit observe/databases",),
+    ),
 )

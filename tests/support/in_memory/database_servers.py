@@ -53,6 +53,8 @@ class Server:
         self.culprit = "replication"  # the resource that has failed
         self.saved: list[list[int]] = []
         self.promotions = 0
+        self.state = State.RUNNING  # of its resources, while it has any
+        self.stop_ms = 0  # how much longer their stop takes
         self.before_demote: Callable[[], None] = lambda: None
         self._source: Server | None = None
         self._reset()
@@ -87,6 +89,12 @@ class Server:
         self.node.start()
         self.node.tick()
 
+    def restore(self, history: str) -> None:
+        self.role = DatabaseRole.REPLICA
+        self.history = history
+        self.writes = [0]
+        self._source = None
+
     def step(self) -> None:
         status = self.node.published
         wanted = status.cluster_view(self.node.state).record
@@ -95,7 +103,7 @@ class Server:
             self._demote()
         elif wanted > self._stopped and not self._running and not self.has_failed:
             self._promote(wanted)
-        elif view and view.source and self.role is DatabaseRole.REPLICA:
+        elif view and view.source and self.role is DatabaseRole.REPLICA and not self.position.is_restored:
             self._follow(view.primary, self.site.at(view.source))
         source = self._source
         is_up = self.is_linked and self.role is DatabaseRole.REPLICA
@@ -123,6 +131,10 @@ class Server:
         self.poll()
 
     def _demote(self) -> None:
+        self.stop_ms -= STEP_MS
+        self.state = State.STOPPING if self.stop_ms > 0 else State.RUNNING
+        if self.stop_ms > 0:
+            return
         self.before_demote()
         if self.role is DatabaseRole.PRIMARY:
             self.role = DatabaseRole.REPLICA
@@ -159,7 +171,7 @@ class Server:
 
     def _report(self, pause_index: int) -> None:
         report = Report(
-            State.RUNNING if self._running else State.STOPPED,
+            self.state if self._running else State.STOPPED,
             idle=not self._running,
             record=self._running,
             stopped_through=self._stopped,

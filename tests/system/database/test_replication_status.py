@@ -93,3 +93,28 @@ def test_two_servers_with_data_wait_for_the_operator_to_choose(tmp_path):
         status, text = run(witness, "promote", "h2", "--yes")
         assert status == 0 and "first primary" in text
         assert find_problem(witness, "database_saved")["host"] == "h1"
+
+
+def test_p10_promote_asks_and_then_switches_over_to_a_restored_database(pair):
+    _, h2, witness = pair.hosts
+    one, two = pair.databases
+    two.set(history="restored-1", follows="")
+    assert one.write("mistake")
+    assert "raftctl promote h2" in find_problem(witness, "database_restored")["hint"]
+    status, text = run(witness, "promote", "h2")
+    assert status == 2 and "restored from a backup, and lacks all later writes on h1" in text, text
+    assert one["role"] == "primary"
+    assert run(witness, "promote", "h2", "--yes")[0] == 0, h2.log_text()
+    pair.wait_for_replica(0)
+    assert (two["role"], one["writes"]) == ("primary", ["first"]) and "save" in one["verbs"]
+
+
+def test_p10_promote_says_that_the_choice_stands_if_the_switchover_fails(pair):
+    h1 = pair.hosts[0]
+    one, two = pair.databases
+    two.set(history="restored-1", follows="")
+    find_problem(h1, "database_restored")
+    one.set(fails=["demote"])
+    error = h1.request("promote", member="h2")["error"]
+    assert error["code"] == "unknown_outcome" and "choice stands" in error["hint"], error
+    one.set(fails=[])

@@ -372,3 +372,26 @@ def test_a_drill_fails_if_a_database_cannot_be_used_on_the_host_under_test():
         drill.check_run(status, status, address("h1"), has_lasted=False)
     status = status_of(server("h1", PRIMARY), server("h2", finding(FIT, FindingKind.UNUSABLE)))
     assert drill.check_run(status, status, address("h1"), has_lasted=False)
+
+
+# --- a restored database
+
+RESTORED = DatabaseRow(DatabaseRole.REPLICA, "restored-1", 5, unfit=UnfitReason.DIVERGED)
+
+
+def test_a_restored_database_is_one_problem_that_names_both_choices():
+    ((code, problem),) = problems(PRIMARY, RESTORED._replace(error="follow: status 1")).items()
+    assert code == "database_restored"
+    assert "raftctl promote h2" in problem.hint and problem.hint.endswith("raftctl rebuild h2")
+    assert "database_restored" not in problems(PRIMARY, RESTORED._replace(is_rebuilding=True))
+    assert databases.describe(RESTORED) == "replica, restored from a backup"
+
+
+def test_without_a_primary_a_restored_database_is_not_passed_off_as_a_replica():
+    found = problems(None, RESTORED)
+    assert "restored from a backup" in found["no_fit_database"].problem
+    assert not any("rebuild" in each.hint for each in found.values())
+
+
+def test_no_reads_go_to_a_restored_database_even_if_it_is_chosen():
+    assert databases.why_no_reads(RESTORED._replace(unfit=None), is_serving=True)

@@ -62,3 +62,12 @@ def test_p10_a_rebuild_may_discard_nothing_for_the_next_primary(position):
     data = prepare_step(LocalData("p2", is_rebuilding=True), FollowStep.REBUILD, "p2")
     successor = PrimaryRecord("h3", "p3", samples=(DataSample("newer", 30),), forks=PRIMARY.samples)
     assert choose_step(successor, position, data, is_attached=False, may_repeat=True) is FollowStep.SAVE
+
+
+@pytest.mark.parametrize("data", [LocalData("p1"), LocalData(saved_for="p2", is_copying=True)])
+def test_p10_only_a_rebuild_touches_a_restored_database(data):
+    def choose(data):
+        return choose_step(PRIMARY, replica("restored-1", 5), data, is_attached=False, may_repeat=True)
+
+    assert choose(data) is FollowStep.NOTHING
+    assert choose(data._replace(is_rebuilding=True)) is not FollowStep.NOTHING

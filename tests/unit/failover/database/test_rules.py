@@ -259,3 +259,31 @@ def test_p10_a_nomination_remembers_who_has_every_confirmed_commit(primary, host
 def test_p10_nothing_is_trusted_after_an_emergency_start():
     record = inherit(SYNCHRONOUS._replace(former=("h2",)), "h3")
     assert (record.synced, record.former, record.kept) == ((), (), ())
+
+
+# --- a restored database
+
+RESTORED = at("restored-1 900")
+
+
+@pytest.mark.parametrize("host", ["h1", "h2"])
+@pytest.mark.parametrize(
+    "primary", [PRIMARY, FINAL, inherit(PRIMARY, "h1"), PRIMARY._replace(sync_limit=1, synced=("h2",))]
+)
+def test_p10_a_restored_database_is_fit_only_while_that_restore_is_chosen(primary, host):
+    assert why_unfit(primary, host, RESTORED) is UnfitReason.DIVERGED
+    chosen = primary._replace(chosen=host, chosen_history=RESTORED.history)
+    assert why_unfit(chosen, host, RESTORED) is None
+    assert why_unfit(chosen, host, at("restored-2 900")) is UnfitReason.NOT_CHOSEN
+
+
+def test_p10_a_restore_leaves_the_first_primary_to_an_operator():
+    assert not may_be_first(RESTORED, [at("empty")])
+    assert not may_be_first(at("a 1"), [RESTORED])
+
+
+def test_p10_every_other_database_is_saved_once_a_restored_one_is_promoted():
+    chosen = FINAL._replace(sync_limit=1, synced=("h2",), chosen="h2", chosen_history=RESTORED.history)
+    primary = add_sample(nominate(chosen, "h2", RESTORED, "p3"), at("primary c 901"), 0)
+    assert not (primary.kept or primary.chosen)
+    assert all(must_save(primary, at(text), "p2") for text in ("a 1", "b 400", "unknown"))
