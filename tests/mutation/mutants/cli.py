@@ -735,4 +735,26 @@ MUTANTS = (
         "if False:",
         ("unit cli/cluster/rebuild",),
     ),
+    # --- P10: the settings of a database
+    Mutant(
+        "primary_restarts_before_its_replicas",
+        "cli/deploy/plan.py",
+        "key=lambda item: item[1].is_primary",
+        "key=lambda item: item[0]",
+        ("unit cli/deploy/plan",),
+    ),
+    Mutant(
+        "database_restarts_despite_an_obstacle",
+        "cli/install/database_settings.py",
+        "found._replace(restarts={}) if obstacle else found",
+        "found",
+        ("unit cli/install/database_settings",),
+    ),
+    Mutant(
+        "deploy_goes_on_after_an_unfit_replica",
+        "cli/install/database_settings.py",
+        "and was_fit:",
+        "and False:",
+        ("unit cli/install/database_settings",),
+    ),
 )

@@ -162,3 +162,19 @@ def test_a_password_that_is_not_saved_yet_counts_like_its_file_and_reaches_no_wi
     assert [host for host, files in site.files.items() if "postgres.password" in files] == site.servers
     assert site.servers == ["h1", "h2"]
     assert site == read({"postgres.password": "word\n"}, replication="postgres-agent")
+
+
+def test_a_hosts_settings_for_postgresql_add_to_the_shared_ones_and_no_witness_gets_any(read):
+    files = {"postgresql.conf": "all", "pg_hba.conf": "all", "hosts/DB2/postgresql.conf": "own"}
+    site = read(files, clusterNodes=["db1", "DB2"], replication="postgres-agent")
+    found = {
+        host: {name: file.content for name, file in files.items() if name.endswith(".conf")}
+        for host, files in site.files.items()
+    }
+    shared = {"postgresql.conf": b"all", "pg_hba.conf": b"all"}
+    assert found == {"db1": shared, "db2": {**shared, "hosts/db2/postgresql.conf": b"own"}, "h3": {}}
+
+
+def test_without_the_built_in_agent_a_hosts_postgresql_conf_overrides_like_any_file(read):
+    site = read({"postgresql.conf": "all", "hosts/h2/postgresql.conf": "own"})
+    assert site.files["h2"]["postgresql.conf"].content == b"own"

@@ -1,10 +1,13 @@
 """The refusals of a deployment, and the order of its steps."""
 
+from unittest import mock
+
 import pytest
 from support.keys import KEY_A, KEY_B, KEY_C
 
-from raftctl.cli.deploy import plan
+from raftctl.cli.deploy import command, plan
 from raftctl.cli.deploy.messages import HostChange, HostSurvey
+from raftctl.failover.database.agent_protocol import SettingsPlan
 from raftctl.util.errors import RaftctlError, TimedOut, UsageError
 from raftctl.version import __version__
 
@@ -289,3 +292,48 @@ def test_a_server_that_catches_up_says_nothing_about_the_files_of_another():
     known = {"h2": "old", "removed": "old"}
     facts = {"h2": MEMBER._replace(is_active=True, outdated=known), "h3": DONE}
     assert plan.plan_marks(facts, ["h1"], "new") == ({}, ("h2", "h3", "removed"))
+
+
+# --- the settings of a database
+
+EDITED = SettingsPlan(("raftctl.site.conf",))
+REPLICA = HostChange(writes=("postgresql.conf",), settings=EDITED._replace(restarts={"wal_buffers": "512"}))
+PRIMARY = REPLICA._replace(settings=REPLICA.settings._replace(is_primary=True))
+RELOADED = REPLICA._replace(settings=EDITED)
+
+
+def settings_steps(steps):
+    return [step for step in steps if step.startswith(("RELOAD", "CONFIGURE", "UPGRADE"))]
+
+
+def test_settings_that_need_no_restart_are_reloaded_everywhere_at_once():
+    assert settings_steps(deploy(RELOADED, h3=HostChange())) == ["RELOAD h1 h2"]
+
+
+def test_p10_the_replicas_restart_one_at_a_time_before_the_primary():
+    expected = ["CONFIGURE h1", "CONFIGURE h3", "CONFIGURE h2 moves"]
+    assert between(deploy(REPLICA, h2=PRIMARY))[:3] == expected
+    changes = {"h1": REPLICA, "h2": PRIMARY, "h3": REPLICA}
+    assert render(plan.plan_rollback(cluster(), changes))[:3] == expected
+
+
+def test_the_replicas_have_a_lower_limit_in_their_files_before_the_switchover():
+    assert settings_steps(deploy(RELOADED, h2=PRIMARY)) == ["RELOAD h1 h3", "CONFIGURE h2 moves"]
+
+
+def test_an_upgrade_precedes_the_settings():
+    steps = settings_steps(deploy(RELOADED._replace(upgrades=True)))
+    assert steps == ["UPGRADE h1", "UPGRADE h3", "UPGRADE h2 moves", "RELOAD h1 h2 h3"]
+
+
+@pytest.mark.parametrize("is_dry_run", [False, True])
+def test_deploy_plans_once_more_after_the_switchover_of_the_databases(is_dry_run):
+    def plan_for(**changes):
+        return plan.plan_deployment(cluster(), {**dict.fromkeys(HOSTS, HostChange()), **changes}, "old")
+
+    performed = []
+    deployment = mock.Mock(_options=mock.Mock(dry_run=is_dry_run), _perform=performed.extend)
+    first = plan_for(h1=RELOADED, h2=PRIMARY, h3=RELOADED)
+    command._Deployment._perform_in_rounds(deployment, first, lambda: plan_for(h3=REPLICA))
+    second = [] if is_dry_run else ["CONFIGURE h3"]
+    assert settings_steps(render(performed)) == ["RELOAD h1 h3", "CONFIGURE h2 moves", *second]
