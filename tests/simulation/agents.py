@@ -48,7 +48,9 @@ def choose_verb(database: Database, argv: Sequence[str], environment: Mapping[st
     if argv[1] == "save":
         source, network = _find_source(database, environment["RAFTCTL_SOURCE"])
         is_kept = is_extended and bool(environment["RAFTCTL_KEPT"])
-        return database.save(source, network, promotion, is_kept=is_kept)
+        return database.save(
+            source, network, promotion, is_kept=is_kept, is_rebuild="RAFTCTL_REBUILD" in environment
+        )
     if argv[1] == "promote":
         database.world.applications.check_start(database.host)
         return database.promote(promotion)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Callable
 from raftctl.failover.database.following import LocalData
 from raftctl.util.quantities import MILLISECOND
 from simulation import shutdowns
+from simulation.databases import PostgresLike
 
 if TYPE_CHECKING:
     from simulation.databases import Database
@@ -219,6 +220,30 @@ def _rebuild(world: World, rng: Rng, database: Database) -> None:
         )
 
 
+def _restore(world: World, rng: Rng, database: Database) -> None:
+    """Restore a replica to a point in time, maybe choose it, and strike either end of that switchover."""
+    serving = world.replication.serving
+    if not (isinstance(database, PostgresLike) and database.pid and serving) or database.is_primary:
+        return
+
+    def strike() -> None:
+        target = rng.choice([database, serving[0]])
+        name, action = rng.choice(list(_STRIKES.items()))
+        world.trace("fault", f"{name} at {target.host.name}")
+        action(world, rng, target)
+
+    def choose() -> None:
+        world.replication.promote(rng.choice(world.hosts), database, is_cut_short=rng.chance(0.2))
+
+    span_ns = _span(rng, 300, 3000)
+    database.restore(serving[0].log[: rng.between(1, len(serving[0].log))], span_ns)
+    span_ns += 1200 * MILLISECOND
+    if rng.chance(0.7):
+        world.follow_up(span_ns, choose)
+    if rng.chance(0.6):
+        world.follow_up(span_ns + rng.choice((-1, 1, 1)) * _span(rng, 100, 1000), strike)
+
+
 def _stop_writing(world: World, rng: Rng) -> None:
     world.replication.is_quiet = True
     world.after(_span(rng, 3000, 12_000), setattr, world.replication, "is_quiet", False)
@@ -266,6 +291,7 @@ INJECTORS: dict[str, Injector] = {
     "large_value": _on(_write_large_value, primary_share=1.0),
     "fail_promotion": _on(_fail_promotion, primary_share=0.0),
     "rebuild": _on(_rebuild, primary_share=0.1),
+    "restore": _on(_restore, primary_share=0.0),
     "upgrade_agents": _upgrade_agent,
     "stop_writing": _stop_writing,
 }

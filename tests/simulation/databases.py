@@ -70,6 +70,7 @@ class Database:
         self.lag_ns = 0
         self.refuses_promotion = False  # once
         self.next_transfer_ns = 0  # the next write is a large value
+        self.restored = ""  # its history while it is restored from a backup, or being restored
         self.is_too_old = False  # its source has dropped the part of the log that it needs next
 
     @property
@@ -163,6 +164,7 @@ class Database:
     def erase(self, down_ns: int) -> None:
         """Lose the data, as with a replaced disk."""
         self.durable = ()
+        self.restored = ""
         self.source = None
         self.crash(down_ns)
 
@@ -219,6 +221,7 @@ class Database:
         self._trace(f"replaces its {len(self.log)} entries with {len(log)}")
         self.ledger.check_discard(self, log)
         self.log = log
+        self.restored = ""
         self.is_too_old = False
 
     def become_primary(self, promotion: str) -> None:
@@ -280,7 +283,9 @@ class Database:
         yield 0
         raise VerbFailed("no such verb")
 
-    def save(self, source: Database, network: Network, promotion: str, *, is_kept: bool) -> Steps:
+    def save(
+        self, source: Database, network: Network, promotion: str, *, is_kept: bool, is_rebuild: bool
+    ) -> Steps:
         raise NotImplementedError
 
     def follow(
@@ -432,7 +437,9 @@ class RedisLike(Database):
         self.sync()
         return self.rng.choice((line, ""))
 
-    def save(self, source: Database, network: Network, promotion: str, *, is_kept: bool) -> Steps:
+    def save(
+        self, source: Database, network: Network, promotion: str, *, is_kept: bool, is_rebuild: bool
+    ) -> Steps:
         yield from self._connect()
         self._detach()
         self._require_room()
@@ -487,6 +494,7 @@ class PostgresLike(Database):
     def __init__(self, host: Host) -> None:
         super().__init__(host)
         self._is_stopping = False  # it refuses connections, but still feeds its replicas
+        self._is_half_restored = False
         self._setting: tuple[str, ...] = ()  # what `waits` will be once every process has reloaded
         self._senders: dict[PostgresLike, tuple[str, int]] = {}  # each replica's name and last reply
         self._commit_rng = host.rng.child("commits")
@@ -498,7 +506,29 @@ class PostgresLike(Database):
 
     @property
     def history(self) -> str:
-        return self.log[-1].history if self.log else self.host.name
+        return self.restored or (self.log[-1].history if self.log else self.host.name)
+
+    def restore(self, backup: Log, span_ns: int) -> None:
+        """Stop the database, and replace its data. The operator finishes that even after a reboot."""
+        self.shut_down(None)
+        self.ledger.erased.add(self)
+        self.source = None
+        self.log = self.durable = backup
+        self.restored = f"restored-{self.ledger.new_history()}"
+        self._is_half_restored = True
+        self.world.after(span_ns, self._finish_restore)
+
+    def _finish_restore(self) -> None:
+        self._is_half_restored = False
+        self.start()
+
+    def start(self) -> None:
+        if not self._is_half_restored:
+            super().start()
+
+    def _keep_restore(self, *, is_rebuild: bool) -> None:
+        if self.restored and not is_rebuild:
+            raise VerbFailed("the data is being restored")
 
     def _line(self) -> str:
         role = "primary" if self.is_primary else "replica"
@@ -559,6 +589,7 @@ class PostgresLike(Database):
         self.source = None
         self.is_streaming = False
         self._setting = self.waits = ()
+        self.restored = ""
         if not self.is_primary:
             self.log += (self.ledger.new_entry(self.ledger.new_history(), is_write=False),)
             self.sync()
@@ -626,7 +657,10 @@ class PostgresLike(Database):
         while not self.pid:
             yield _NAP_NS
 
-    def save(self, source: Database, network: Network, promotion: str, *, is_kept: bool) -> Steps:
+    def save(
+        self, source: Database, network: Network, promotion: str, *, is_kept: bool, is_rebuild: bool
+    ) -> Steps:
+        self._keep_restore(is_rebuild=is_rebuild)
         if self._has_no_own_writes(source, network):
             self.ledger.note_needless_copy(self)
             yield self._work(10, 200)
@@ -666,6 +700,8 @@ class PostgresLike(Database):
             self.start()
         if not is_rebuild:
             yield from self._connect()
+        self._keep_restore(is_rebuild=is_rebuild)
+        was_restored = bool(self.restored)
         if not (self._has_route(source, network) and source.is_primary):
             yield self._work(10, 4000)
             raise VerbFailed("cannot connect to the primary")
@@ -684,6 +720,7 @@ class PostgresLike(Database):
         yield self._work(50, 50, 1500, 5000)
         if pid != source.pid or not self._has_route(source, network):
             raise VerbFailed("the copy was interrupted")
+        self._keep_restore(is_rebuild=was_restored)
         yield from self._while_stopped(self._work(50))
         if is_rebuild and not (source.is_primary and self._has_route(source, network)):
             raise VerbFailed("cannot connect to the primary")

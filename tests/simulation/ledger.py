@@ -93,6 +93,7 @@ class Ledger:
         self._served_record = 0  # the last takeover record under which a primary has had the VIP
         self._was_cut_short = False  # a record has been closed before that, which may cost a copy (P10.8)
         self.waived: dict[object, set[Entry]] = {}  # the losses that each command of an operator accepts
+        self.chosen_restores: set[str] = set()  # their histories; an operator gives up all later writes
         self._troubled_at: dict[Host, int] = collections.defaultdict(int)
         self._entitled_at: dict[Database, int] = {}  # when each was last allowed to be a primary
         self._strays: set[Database] = set()
@@ -288,6 +289,11 @@ class Ledger:
         waived = set().union(*self.waived.values())
         lacking = [each for each in self.live if each not in held]
         lost = [each for each in lacking if each not in waived]
+        if database.restored:
+            if database.restored not in self.chosen_restores:
+                world.fail("P10: a restored database is promoted unasked", database.host.name)
+            self.count("a promotion of a restored database")
+            lost = []
         if missed := self._confirmed.intersection(lacking):
             world.announce(database.host.name, f"the database lacks {len(missed)} acknowledged writes")
         if len(lost) < len(lacking):

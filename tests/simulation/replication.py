@@ -40,6 +40,7 @@ class Replication:
         self._engine = self._rng.choice(world.profile.engines or ("",))
         self.databases: list[Database] = []
         self._choices: list[Database] = []  # by token
+        self._switchovers: dict[str, str] = {}  # the history of a restore → the instance to switch over to
         self.traps: dict[str, Callable[[Database], None]] = {}  # by verb, or "nomination"
         self._write_share = 0.0
         self.is_quiet = False  # the client does not write
@@ -114,8 +115,11 @@ class Replication:
 
     # --- `raftctl promote`
 
-    def promote(self, via: Host, database: Database) -> None:
-        """Choose `database` through the node of `via`, if the status there shows it."""
+    def promote(self, via: Host, database: Database, *, is_cut_short: bool = False) -> None:
+        """Choose `database` through the node of `via`, if the status there shows it.
+
+        A restored one is then switched over to, unless the command `is_cut_short`.
+        """
         process = via.process
         target = database.host.process
         status = process.published.replication if process and process.published else None
@@ -123,6 +127,10 @@ class Replication:
             if server.instance == target.instance:
                 self._world.trace(via.name, f"is asked to promote {database.host.name}")
                 self._world.ledger.waive(len(self._choices), database)
+                if database.restored and server.report.position.history == database.restored:
+                    self._world.ledger.chosen_restores.add(database.restored)
+                    if status.is_serving and not is_cut_short:
+                        self._switchovers[database.restored] = server.instance
                 token = _FIRST_TOKEN + len(self._choices)
                 self._choices.append(database)
                 body = encode_choice(server.instance, server.offer)
@@ -133,7 +141,10 @@ class Replication:
         ledger = self._world.ledger
         number = token - _FIRST_TOKEN
         ledger.waive(number, self._choices[number])
+        restored = self._choices[number].restored
         self._choices[number] = None
+        if response.code is None and restored in self._switchovers:
+            self._world.transfers.request(process, self._switchovers[restored], timeout_ms=10_000)
         if response.code is ErrorCode.REFUSED:
             del ledger.waived[number]
             self._world.announce(process.host.name, f"answers the operator: {response.refusal.describe()}")
@@ -165,6 +176,7 @@ class Replication:
             world.operator.wipe_latecomers()
             if any(not each.host.emergency.resources for each in self.serving):
                 attended_at = world.now
+                self._rebuild_restored()
             elif world.now - attended_at > _PATIENCE_NS and (why := self._why_operator()):
                 attended_at = world.now
                 world.ledger.count(f"an operator is needed: {why}")
@@ -172,6 +184,11 @@ class Replication:
                     self._rng.choice(world.hosts), max(self.databases, key=lambda each: len(each.log))
                 )
             world.run_until(world.now + _TICK_NS)
+
+    def _rebuild_restored(self) -> None:
+        for host in (each.host for each in self.databases if each.restored):
+            if host.process and not host.local_data.is_rebuilding:
+                host.process.post(("rebuild",))
 
     def _why_operator(self) -> str:
         """Return the documented reason why no database may be promoted without `raftctl promote`, or ""."""

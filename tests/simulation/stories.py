@@ -419,6 +419,11 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator promotes HOST": lambda host: host.world.replication.promote(host, host.database),
     "a deployment skips HOST": _mark(is_outdated=True),
     "a deployment reaches HOST": _mark(is_outdated=False),
+    "operator promotes HOST, but the switchover fails": lambda host: host.world.replication.promote(
+        host, host.database, is_cut_short=True
+    ),
+    "operator restores for N s on HOST": lambda host, ns: host.database.restore(host.database.log[:5], ns),
+    "operator rebuilds HOST": lambda host: host.process.post(("rebuild",)),
     "operator drains HOST": lambda host: host.set_drained(True),
     "operator undrains HOST": lambda host: host.set_drained(False),
     "operator transfers to HOST": _transfer,
