@@ -35,7 +35,10 @@ is_stopped() {
     ! is_ours "$pid"
 } 2> /dev/null
 
-is_stopping() { is_stopped || [ "$phase" = stopping ]; }
+# A smart shutdown has the same phase, and spares the sessions. So SIGINT must no longer be pending.
+is_stopping() {
+    is_stopped || { [ "$phase" = stopping ] && ! grep -qs '^ShdPnd:.*[2367abef]$' "/proc/$pid/status"; }
+}
 # The process may then still be waiting for a silent replica, or may already be the next server.
 has_shut_down() { is_stopped || [ "$phase" != stopping ] || has_state 'shut down'; }
 

@@ -147,11 +147,16 @@ def is_recipe(path: str) -> bool:
 
 
 def render_demotion(directory: str) -> str:
+    """It reads only the local groups, because a directory server may be beyond the partition."""
     step = shlex.join(["sh", "-c", read_resource("postgres/demote.sh").decode(), "raftctl"])
     return f"""\
 [ -e {START_SCRIPT} ] || exit 0
 cd / && . {SITE} || exit
-{{ timeout --kill-after=2 30 setpriv --reuid postgres --regid postgres --init-groups \\
+ids='' groups=--clear-groups
+while IFS=: read -r _ _ id members; do
+    case ,$members, in *,postgres,*) ids=$ids,$id groups=--groups=${{ids#,}} ;; esac
+done < /etc/group
+{{ timeout --kill-after=2 30 setpriv --reuid postgres --regid postgres "$groups" \\
     env -i PATH=/usr/bin:/bin {step} "$DATA" "/usr/lib/postgresql/$VERSION/bin" \\
     {" ".join(UNPLANNED_MS)} && echo done; }} | {{
     while read -r step && [ "$step" != done ]; do

@@ -1,16 +1,18 @@
 """The five verbs of PostgreSQL's agent, with real servers (P10)."""
 
+import contextlib
 import os
 import shutil
 import signal
 
 import pytest
-from support.live.cluster import wait_for
+from support.live.cluster import NEVER_S, wait_for
 from support.live.postgres import SEGMENT_BYTES, Position, diverge, switch_over
 
 from raftctl.failover.database.following import NOTHING_SAVED
 from raftctl.postgres.libpq import QueryError
 from raftctl.postgres.rules import PgTimeline
+from raftctl.util.installation import read_resource
 
 LOST = "insert into rows values ('lost')"
 
@@ -61,6 +63,22 @@ def test_p10_demoting_a_replica_changes_nothing(a, b):
     pid = b.unit.process.pid
     assert b.run("demote").line == ""
     assert not b.unit.jobs and b.unit.is_running and b.unit.process.pid == pid
+
+
+def test_p10_a_primary_that_hangs_in_a_smart_shutdown_gets_no_time_to_finish_it(site, a):
+    frozen = a.unit.process
+    script = read_resource("postgres/demote.sh").decode()
+    with contextlib.closing(a.connect()):
+        frozen.send_signal(signal.SIGTERM)
+        wait_for(lambda: "stopping" in (a.data / "postmaster.pid").read_text(), "the smart shutdown")
+        frozen.send_signal(signal.SIGSTOP)
+        with site.spawn(
+            "sh", "-c", script, "sh", str(a.data), a.cluster.bin, "400", f"{NEVER_S}000"
+        ) as demotion:
+            try:
+                wait_for(lambda: frozen.poll() == -signal.SIGKILL, "the kill")
+            finally:
+                demotion.kill()
 
 
 def test_p10_a_frozen_primary_is_killed(a):

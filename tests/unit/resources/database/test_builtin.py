@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 from support.fakes.hook_processes import node
@@ -69,6 +70,13 @@ def test_p10_the_keeper_demotes_as_postgres_with_no_other_file_of_raftctl(host, 
     assert host.arguments[:4] == ["--reuid", "postgres", "--regid", "postgres"]
     step = (TOP / "raftctl/postgres/demote.sh").read_text()
     assert host.arguments[-6:] == [step, "raftctl", CLUSTER.data, CLUSTER.bin, *layout.UNPLANNED_MS]
+
+
+def test_p10_the_keeper_asks_no_directory_server_for_the_groups_of_postgres(host):
+    groups = [line.split(":") for line in Path("/etc/group").read_text().splitlines()]
+    ids = ",".join(group[2] for group in groups if "postgres" in group[-1].split(","))
+    host.demote("")
+    assert host.arguments[4:6] == [f"--groups={ids}" if ids else "--clear-groups", "env"]
 
 
 def test_the_keeper_does_not_restart_a_replica_or_a_server_that_is_being_stopped(host):
