@@ -167,6 +167,7 @@ class NodeStatus(NamedTuple):
             delay_ns=last.delay_ns,
             stop_limit_ns=last.stop_time_ns,
             needs_proof=last.needs_proof,
+            promise_ns=last.promise_ns(self.view.term),
             last_record=last.index,
             last_closed=last.done,
             last_stop_failed=last.stop_failures > 0,

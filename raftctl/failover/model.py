@@ -175,7 +175,8 @@ class Settings(NamedTuple):
     `resources` is in listed order. `commands` joins it while a `lead` command is connected. `kill_after_ns`:
     how long after the end of the lease resources are killed (P6.4). `watchdog` is the path of the device,
     and `watchdog_timeout_s` the timeout to request from it; a reload changes neither.
-    `exclusive_disks` are the mounts whose disk no second host can mount.
+    `exclusive_disks` are the mounts whose disk no second host can mount. `builtin_agent` is the database's
+    agent if that is part of raftctl.
     """
 
     resources: tuple[Resource, ...]
@@ -187,6 +188,8 @@ class Settings(NamedTuple):
     watchdog_timeout_s: int = 0
     follower: FollowerHook = FollowerHook()
     exclusive_disks: tuple[str, ...] = ()
+    takeover_delay_ns: int = 3 * SECOND
+    builtin_agent: Optional[Script] = None
 
 
 class State(enum.Enum):
@@ -357,7 +360,7 @@ class ClusterView(NamedTuple):
     is the Raft leader and knows that no other host has run resources since that was opened; otherwise 0.
     `asked`: the latest `Duplicates.wanted`. `is_last_host`: this leader has nowhere to move the resources
     (P5.7). `cut_off`: this host has lost a VIP's network, which another server has (P5.8). `is_drained`: an
-    operator has drained this host.
+    operator has drained this host. `promise_ns`: the latest record's promise for `term`, or 0 (P6.20).
     """
 
     role: Role = Role.UNKNOWN
@@ -383,6 +386,7 @@ class ClusterView(NamedTuple):
     is_last_host: bool = False
     cut_off: Optional[Cause] = None
     is_drained: bool = False
+    promise_ns: int = 0
 
     @property
     def is_served_elsewhere(self) -> bool:
@@ -589,6 +593,12 @@ class DisksFound(NamedTuple):
     waiting: Optional[Resource] = None
 
 
+class PromiseChecked(NamedTuple):
+    """Whether a running keeper enforces the promise in `Controller.leased_units`."""
+
+    is_kept: bool
+
+
 class JournalWritten(NamedTuple):
     """The last `WriteJournal` is durable, or has failed with `error`."""
 
@@ -626,6 +636,7 @@ Event = Union[
     OrderFound,
     UnitsChecked,
     DisksFound,
+    PromiseChecked,
     JournalWritten,
     Restarting,
     PartRunning,
@@ -874,3 +885,5 @@ class Report(NamedTuple):
     """In a cutover, this drained host's `follower` hook has failed, so it must stay drained (P6.12)."""
     has_commands: bool = False
     """A `lead` command is waiting or running."""
+    promise_ns: int = 0
+    """What `record` is to promise (`promise.py`), or 0."""

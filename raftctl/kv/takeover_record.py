@@ -7,6 +7,10 @@ cluster/leadership/maintenance.py propose these entries.
 A record can also say that no time is enough, so that its successor *needs proof* (P6.9). Format level 1 has
 no field for that, and limits both durations. So such a record has the longest delay, and `_NO_LIMIT_NS` is
 added to its stop limit. Every release stores and merges these numbers alike.
+
+For the same reason, a *promise* (P6.20) is in the stop limit's digits below a millisecond: three for its
+term, counted from that of the record, and three for its length. Limits merge by their maximum, so each change
+rounds the stop limit up to the next millisecond. A release that knows no promises waits as long as ever.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from typing import NamedTuple, Union
 
 from raftctl.util.errors import Malformed, require
 from raftctl.util.limits import ID_LIMIT, LONGEST_TAKEOVER_DELAY
-from raftctl.util.quantities import DAY
+from raftctl.util.quantities import DAY, MILLISECOND
 
 OPEN = 1
 DONE = 2
@@ -38,6 +42,9 @@ BY_LIMIT = 64
 _END_OF_TIME = 1 << 40
 # Half of what an entry may hold. The largest timeouts that a configuration can have add up to 104 days.
 _NO_LIMIT_NS = 500 * DAY
+_PROMISE_UNIT_NS = 10 * MILLISECOND
+# As a term, this stands for all later ones too, and has only the longest promise, which binds nobody.
+_LAST_DIGITS = 999
 
 
 def allows_processes(stop_limit_ns: int) -> bool:
@@ -84,6 +91,18 @@ class Record(NamedTuple):
     def needs_proof(self) -> bool:
         """True if the host's silence never ends the wait. Like the limits, this stays until it is closed."""
         return self.stop_limit_ns >= _NO_LIMIT_NS
+
+    def promise_ns(self, term: int) -> int:
+        """Return the promise that the host has made as the leader of `term`, or 0."""
+        terms, units = divmod(self.stop_limit_ns % MILLISECOND, 1000)
+        return units * _PROMISE_UNIT_NS if terms == min(term - self.term, _LAST_DIGITS) else 0
+
+    def with_promise(self, stop_limit_ns: int, term: int, promise_ns: int) -> int:
+        """Return the stop limit of an extension that covers `stop_limit_ns`, and has this promise or none."""
+        terms = term - self.term
+        digits = terms * 1000 - (-promise_ns // _PROMISE_UNIT_NS) if terms < _LAST_DIGITS else MILLISECOND - 1
+        limit_ns = max(stop_limit_ns, self.stop_time_ns)
+        return limit_ns + -limit_ns % MILLISECOND + (digits if promise_ns else 0)
 
 
 class Pause(NamedTuple):

@@ -328,6 +328,11 @@ class Core:
         return lease.silence_before_election(self._state, peer)
 
     @property
+    def outlasted_term(self) -> int:
+        """The previous leader's term, if this node was elected after that lease had run out; otherwise 0."""
+        return self._state.leading.outlasted_term if self._state.leading else 0
+
+    @property
     def term_start(self) -> int:
         """The index of the no-op that began this term, or 0 unless this node leads."""
         leading = self._state.leading

@@ -211,7 +211,8 @@ def receive_vote(state: RaftState, now: Instant, peer: Instance, message: Vote) 
         _start_grace_period(state, now)
     else:
         state.decide(reason, f"denies vote to {state.name(peer)}")
-    state.send(peer, VoteReply(state.term, granted))
+    has_waited_out = granted and lease.has_waited_out(state, now, message.last.term)
+    state.send(peer, VoteReply(state.term, granted, has_waited_out))
 
 
 def _may_vote(state: RaftState, peer: Instance, message: Vote) -> tuple[str, bool]:
@@ -232,6 +233,7 @@ def receive_vote_reply(state: RaftState, now: Instant, peer: Instance, message: 
         return
     candidacy.votes[peer] = message.granted
     if message.granted:
+        candidacy.is_early |= not message.has_waited_out
         count_votes(state, now)
     elif not _can_win(state, candidacy):
         state.grace_end = now
@@ -267,4 +269,7 @@ def count_votes(state: RaftState, now: Instant) -> None:
     candidacy.votes[state.own] = True
     granted = {peer: True for peer, vote in candidacy.votes.items() if vote}
     if is_quorum(granted, state.configuration.voters):
-        leader.become_leader(state, now, len(granted))
+        # The last entry is of the latest term that has had a lease, or of a later one.
+        term = state.log.last.term
+        has_waited_out = lease.has_waited_out(state, now, term) and not candidacy.is_early
+        leader.become_leader(state, now, len(granted), term if has_waited_out else 0)

@@ -132,13 +132,14 @@ class PeerProgress:
         self.restart()
 
 
-def become_leader(state: RaftState, now: Instant, votes: int) -> None:
+def become_leader(state: RaftState, now: Instant, votes: int, outlasted_term: int) -> None:
     """Become leader and append a no-op, which commits the entries of earlier terms (Raft §8)."""
     total = len(state.configuration.voters)
     state.role = LEADER
     state.leader = state.own
     state.candidacy = None
     state.leading = leading = LeaderState(now, state.log.last_index + 1, state.timing.heartbeat)
+    leading.outlasted_term = outlasted_term
     state.last_contact = state.grace_end = now
     state.throttle.reset()
     state.append(Entry(state.term, leading.term_start, NOOP, b""))

@@ -132,6 +132,17 @@ def silence_before_election(state: RaftState, peer: Instance) -> int:
     return state.leader_election_min
 
 
+def has_waited_out(state: RaftState, now: Instant, term: int) -> bool:
+    """Return True if this process last followed the leader of `term`, and only time has ended that (P6.20).
+
+    If that holds for a quorum, the lease of `term` has run out, even if its leader has released it since.
+    """
+    sticky = state.sticky
+    if sticky.to is None or sticky.term != term or not now.reached(sticky.until):
+        return False
+    return not why_ended(state, sticky.to, sticky.incarnation, sticky.term)
+
+
 def describe_stickiness(state: RaftState, now: Instant) -> str:
     sticky = state.sticky
     target = f"to {state.name(sticky.to)}" if sticky.to else "after startup"

@@ -186,8 +186,11 @@ class Vote(NamedTuple):
 
 
 class VoteReply(NamedTuple):
+    """The reply to a `Vote`. A grant says whether the voter `has_waited_out` the term of the last entry."""
+
     term: int
     granted: bool
+    has_waited_out: bool = False
 
 
 class Append(NamedTuple):

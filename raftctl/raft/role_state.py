@@ -21,6 +21,7 @@ class CandidateState:
         self.awaited: dict[Instance, bool] = {}  # voters expected to reply in this election
         self.requested_at = now  # when the first vote request was sent
         self.latency_ns = 0  # time from then until the first rejection
+        self.is_early = False  # a voter has not waited out the previous lease
         self.token: Release | None = None  # the RELEASE that named this node as successor
 
 
@@ -53,3 +54,4 @@ class LeaderState:
         self.transfer: PendingTransfer | None = None
         self.lease_end = now
         self.reports_leader = False
+        self.outlasted_term = 0  # see `Core.outlasted_term`

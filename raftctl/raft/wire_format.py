@@ -93,6 +93,8 @@ _ENTRY_KINDS = (NOOP, COMMAND, CONFIGURATION, TAKEOVER, COMPARISON, LEVEL)
 _APPEND = _Layout("!QQQQQQQI", TERM, INCARNATION, ELECTION_MIN, ROUND, *_TERM_INDEX, INDEX, COUNT)
 _HARD_STATE = struct.Struct("!QQQQ")
 _VOTE = _Layout("!QQQ", TERM, *_TERM_INDEX)
+# 0 denies, 1 grants, and 2 grants with `has_waited_out`. Releases before 2.1 read any but 0 as a grant.
+_VOTE_REPLY = _Layout("!QB", TERM, Bound("answer", range(3)))
 _RELEASE = _Layout("!QQ", INCARNATION, TERM)
 _POSITION = _Layout("!QQ", *_TERM_INDEX)
 
@@ -173,7 +175,6 @@ def _decode_instance(data: bytes, offset: int) -> tuple[Instance, int]:
 _FIXED: dict[int, tuple[Callable[..., Message], _Layout, int | None]] = {
     PRE_VOTE: (PreVote, _Layout("!QQQ", TERM, *_TERM_INDEX), 1),
     PRE_VOTE_REPLY: (PreVoteReply, _Layout("!Q?Q", TERM, FLAG, STICKINESS), None),
-    VOTE_REPLY: (VoteReply, _Layout("!Q?", TERM, FLAG), None),
     APPEND_REPLY: (
         AppendReply,
         _Layout("!QQQ?QQQQ", TERM, CONNECTION, ROUND, FLAG, INDEX, *_TERM_INDEX, ROOM),
@@ -204,6 +205,10 @@ def _encode_fixed(message: Any) -> bytes:
 def _encode_vote(message: Vote) -> bytes:
     token = _encode_release(message.token) if message.token else b""
     return bytes([VOTE]) + _VOTE.pack(message.term, *message.last) + token
+
+
+def _encode_vote_reply(message: VoteReply) -> bytes:
+    return bytes([VOTE_REPLY]) + _VOTE_REPLY.pack(message.term, message.granted << message.has_waited_out)
 
 
 def _encode_timeout_now(message: TimeoutNow) -> bytes:
@@ -327,6 +332,13 @@ def _decode_vote(data: bytes) -> Vote:
     return Vote(term, Position(last_term, last_index), token)
 
 
+def _decode_vote_reply(data: bytes) -> VoteReply:
+    if len(data) != 1 + _VOTE_REPLY.size:
+        raise Malformed(f"VoteReply has {len(data)} bytes instead of {1 + _VOTE_REPLY.size}")
+    term, answer = _VOTE_REPLY.read("VoteReply", data)
+    return VoteReply(term, answer > 0, answer > 1)
+
+
 def _decode_timeout_now(data: bytes) -> TimeoutNow:
     last = Position(*_POSITION.read("TimeoutNow", data))
     return TimeoutNow(_decode_release(data, 1 + _POSITION.size), last)
@@ -343,12 +355,14 @@ _ENCODERS: dict[type, Callable[[Any], bytes]] = {
     Append: _encode_append,
     Install: _encode_install,
     Vote: _encode_vote,
+    VoteReply: _encode_vote_reply,
     TimeoutNow: _encode_timeout_now,
     Release: lambda message: bytes([RELEASE]) + _encode_release(message),
     Removed: _encode_removed,
 }
 _VARIABLE: dict[int, Callable[[bytes], Message]] = {
     VOTE: _decode_vote,
+    VOTE_REPLY: _decode_vote_reply,
     APPEND: _decode_append,
     RELEASE: lambda data: _decode_release(data, 1),
     TIMEOUT_NOW: _decode_timeout_now,

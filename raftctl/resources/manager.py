@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Callable, NamedTuple
 
 from raftctl.config.schema import NodeConfig
-from raftctl.failover import model
+from raftctl.failover import model, promise
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.controller import Controller
 from raftctl.failover.journal import encode_journal, parse_journal
@@ -239,6 +239,10 @@ class ResourceManager:
             self.drivers[Kind.UNIT].check(report.to_check)
         if report.blocking_duplicate != self.report.blocking_duplicate and any(report.blocking_duplicate):
             self._context.log.info("%s starts once %s has stopped its copy", *report.blocking_duplicate)
+        if promise.is_binding(report.promise_ns) and report.promise_ns != self.report.promise_ns:
+            self._context.log.info("promises to halt within %.1f s of its lease", report.promise_ns / SECOND)
+        elif promise.is_binding(self.report.promise_ns) and report.promise_ns > self.report.promise_ns:
+            self._context.log.info("withdraws its promise; a successor would wait the whole takeover delay")
         if report != self.report:
             # The node must know that something may run before it does, in case this process dies (P6.5).
             self.report = report

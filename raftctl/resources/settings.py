@@ -89,6 +89,8 @@ def controller_settings(node: NodeConfig) -> Settings:
         timeout_s(node.takeover_delay_ns),
         follower_hook(node),
         exclusive_disks=node.exclusive_disks,
+        takeover_delay_ns=node.takeover_delay_ns,
+        builtin_agent=node.replication.agent if node.replication and node.replication.is_builtin else None,
     )
 
 

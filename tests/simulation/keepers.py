@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 MS = 1_000_000
 _LONGEST_NAP_NS = 600 * MS
+_SPAWN_NS = 80 * MS
 
 
 class Keeper:
@@ -34,6 +35,9 @@ class Keeper:
         self._terms = Terms()
         self._script: Iterator[int] | None = None
         self._job: Iterator[int] | None = None  # `end_hooks`
+        self._halt: Iterator[int] | None = None  # `keep_promise`
+        self.is_killed = False  # and not yet restarted
+        self.excuse = ""  # why it may break the promise in the terms
         self._spare_until_ns = 0
         self._author: object = None  # stands for the PID in the terms
         self.stalled_until = 0
@@ -47,6 +51,58 @@ class Keeper:
         if terms.is_in_force and not self._script:
             self._script = self._run()
             self._resume(self._script, self._now_ns)
+        if terms.promise != before.promise:
+            if terms.promise and self._host.has_old_release:
+                self._world.fail("P6.20: a promise in the terms of an old keeper", self._host.name)
+            self.excuse = self.excuse if terms.promise else ""
+            self._wake()
+
+    def can_keep_promise(self, *, has_database: bool) -> bool:
+        return not (self.is_killed or self._host.has_old_release)
+
+    def kill_for(self, span_ns: int) -> None:
+        """End only the part that keeps promises, so that P6.4 needs no excuse."""
+
+        def restart() -> None:
+            self.is_killed = False
+            self._wake()
+
+        if not self.is_killed:
+            self.is_killed = True
+            self._halt = None
+            self.excuse = (
+                "the keeper has died, and its promise was not yet withdrawn" if self._terms.promise else ""
+            )
+            self._world.after(span_ns, restart)
+
+    def _wake(self) -> None:
+        if not self.is_killed:
+            self._halt = self._keep_promise()
+            self._resume(self._halt, self._now_ns)
+
+    def _keep_promise(self) -> Iterator[int]:
+        host = self._host
+        kept = None
+        while promise := self._terms.promise:
+            end_ns = self._terms.lease_end_ns
+            # The script rounds both the end of the lease and its clock to 10 ms.
+            left_ns = end_ns + promise.halt_after_ns + 20 * MS - self._now_ns
+            if left_ns > 0 or kept == end_ns:
+                yield left_ns if left_ns > 0 else self._poll_ns
+                continue
+            kept = end_ns
+            if host.flag is FlagState.DETACHED:
+                continue
+            if host.has_journaled_pause and self._world.pauses.is_on:
+                self._world.fail("P6.10: the keeper halts a host in a pause", host.name)
+            if host.process and host.process.has_lease:
+                self._world.fail("P6.20: the keeper halts a host under its lease", host.name)
+            self._world.trace(host.name, "the keeper keeps its promise")
+            self._terms = self._terms._replace(has_expired=True)
+            yield self._rng.between(0, _SPAWN_NS)
+            self._demote()
+            for address in promise.vips:
+                self._world.kernels.remove(host, address)
 
     def write_lease_end(self, end_ns: int) -> None:
         self._terms = self._terms._replace(lease_end_ns=end_ns)
@@ -56,11 +112,11 @@ class Keeper:
 
     def lose_power(self) -> None:
         self._terms = Terms()
-        self._script = self._job = None
+        self._script = self._job = self._halt = None
 
     def _resume(self, script: Iterator[int], wake_at_ns: int) -> None:
         host = self._host
-        if script not in (self._script, self._job):
+        if script not in (self._script, self._job, self._halt):
             return
         if host.is_suspended or host.is_stopped or self._world.now < self.stalled_until:
             self._world.after(10 * MS, self._resume, script, wake_at_ns)

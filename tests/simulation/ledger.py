@@ -184,7 +184,7 @@ class Ledger:
     def _overlap(self, rule: str, one: Database, other: Database) -> None:
         excuse = ""
         for host in (one.host, other.host):
-            excuse = excuse or (host.emergency_excuse if host.emergency.resources else "")
+            excuse = excuse or (host.emergency_excuse if host.emergency.resources else host.keeper.excuse)
         self._world.overlap(rule, f"{one.host.name} and {other.host.name}", excuse)
 
     def _is_troubled(self, host: Host) -> bool:

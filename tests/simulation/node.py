@@ -38,6 +38,7 @@ from raftctl.util.instants import Instant
 from raftctl.version import __version__
 from simulation import emergencies, intruders
 from simulation.orphans import record_delivery
+from simulation.promises import OldCore, as_old_release
 from simulation.snapshots import Snapshotter
 from simulation.supervisor import HOOK_TIMEOUT_NS
 from simulation.two_networks import SECOND_SUFFIX
@@ -105,7 +106,7 @@ class Process(Ports):
         self.world.checkers.recovered(self, data.restored)
         profile = self.world.profile
         eligibility = EligibilityReport(host.eligibility.priority, healthy=not profile.checks)
-        core = Core(
+        core = (OldCore if host.has_old_release else Core)(
             own=self.instance,
             incarnation=self.incarnation,
             timing=self.timing,
@@ -355,6 +356,7 @@ class Process(Ports):
         if connection is None:
             return False
         if kind == RAFT:
+            body = as_old_release(body) if self.host.has_old_release else body
             message = _decoded(body)
             self.world.checkers.sending(self, connection.acceptor, message)
         return self.world.network.send(connection, kind, body)
@@ -398,6 +400,7 @@ class Process(Ports):
         if leads:
             self._led_term = view.term
         self.lease_state = PublishedLease(self.incarnation, self._led_term, leads, view.holds_until)
+        self.world.promises.observe_lease(self, view)
         self._lease_end.publish(self.now.boot, self.now.left_within(view.holds_until))
 
     def publish(self, status: NodeStatus, decisions: tuple[Decision, ...]) -> None:
@@ -407,6 +410,7 @@ class Process(Ports):
             emergencies.observe_takeover(self)
         self.published = status
         self.world.ledger.observe(self, status)
+        self.world.promises.observe(self, status)
         if self.host.supervisor:
             self.host.supervisor.on_publish(self, status)
         for decision in decisions:

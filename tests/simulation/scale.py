@@ -12,6 +12,7 @@ from typing import Any
 
 from raftctl.raft import disk_health
 from raftctl.resources.check import Probe
+from raftctl.resources.database import builtin
 from raftctl.resources.manager import ResourceManager
 from raftctl.resources.process import HookRunner
 from raftctl.resources.systemd import driver as systemd_driver
@@ -29,6 +30,7 @@ PATCHES: list[tuple[Any, str, Any]] = [
     (disk_health, "WRITE_BYTES", 4 * 1024),
     (datadir, "read_journal", lambda path: None),
     (HookRunner, "process_type", ScriptProcess),
+    (builtin, "is_builtin", lambda node, agent: False),  # so that it runs as a script
     (VipDriver, "process_type", vips.Process),
     (ResourceManager, "emergency_type", emergencies.File),
     (Probe, "process_type", ScriptProcess),

@@ -54,6 +54,8 @@ _OPTIONS: dict[str, dict] = {
     **{f"vip-on-{each.value}-network": {"vips": True, "placements": ((each,),)} for each in Network},
     **{f"synchronous-{limit}": {"sync_limits": (limit,)} for limit in (0, 1)},
     "fast-timeouts": {"timing": FAST_TIMING},
+    "short-delay": {"delays_ms": (1000,)},
+    "long-delay": {"delays_ms": (5000,)},
     "disk": {"disks": 1.0},
     "three-units": {"lists_all_services": True},
     "fence": {"fences": True},
@@ -296,6 +298,11 @@ def _downgrade_agent(host: Host) -> None:
     host.world.ledger.is_lossless = False
 
 
+def _roll_back(host: Host) -> None:
+    host.has_old_release = True
+    host.stop()
+
+
 def _for_a_while(name: str) -> Callable[[Host, int], None]:
     return lambda host, span_ns: setattr(host.database, name, host.world.now + span_ns)
 
@@ -323,6 +330,8 @@ SENTENCES: dict[str, Callable[..., object]] = {
         Network.FIRST, [host], ns
     ),
     "cuts affect only the cluster port of HOST": _set("is_cut_by_port", True),
+    "the keeper is killed for N s on HOST": lambda host, ns: host.keeper.kill_for(ns),
+    "raftctl restarts as the previous release on HOST": _roll_back,
     "HOST cannot probe": _set("can_probe", False),
     "all processes hang on HOST": Host.halt,
     "all processes continue on HOST": Host.resume,

@@ -19,6 +19,7 @@ from simulation.network import Network
 from simulation.operations import Operator
 from simulation.pauses import Pauses
 from simulation.profiles import Profile
+from simulation.promises import Promises
 from simulation.replication import Replication
 from simulation.restores import RESTORED, OneLeader
 from simulation.rng import Rng
@@ -89,6 +90,7 @@ class World:
         self.applications = Applications(self)
         self.followers = Followers(self)
         self.kernels = Kernels(self)
+        self.promises = Promises(self)
         self.clients = Clients(self, profile.clients)
         self.transfers = Transfers(self)
         self.pauses = Pauses(self)

@@ -198,17 +198,17 @@ def _describe_takeover(found: takeover_record.Content) -> tuple[dict[str, Any], 
             {"operation": operation, "at": at, "by": found.by or None},
             f"{operation} at {at}" + (f" by {found.by}" if found.by else ""),
         )
+    limit_ns = found.stop_time_ns - found.stop_time_ns % quantities.MILLISECOND  # the rest is a promise
     delay = "needs proof" if found.needs_proof else f"delay {quantities.render_duration(found.delay_ns)}"
     return (
         {
             "operation": "open",
             "instance": found.instance,
             "delayMs": found.delay_ns / quantities.MILLISECOND,
-            "limitMs": found.stop_time_ns / quantities.MILLISECOND,
+            "limitMs": limit_ns / quantities.MILLISECOND,
             "needsProof": found.needs_proof,
         },
-        f"record for instance {found.instance}, {delay}, "
-        f"stop limit {quantities.render_duration(found.stop_time_ns)}",
+        f"record for instance {found.instance}, {delay}, stop limit {quantities.render_duration(limit_ns)}",
     )
 
 

@@ -596,6 +596,7 @@ class LeaderRole:
                 # A former member has no address to pass to the script.
                 self._fence_timeout_ns if self._core.configuration.find(self._record.instance) else 0,
                 self._promotions.has_database,
+                self._core.outlasted_term,
             )
         plan = self._takeover.decide(now, self._record, leadership)
         is_long = is_ready and not plan.awaits_nomination

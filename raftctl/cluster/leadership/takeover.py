@@ -10,7 +10,8 @@ An unreachable host cannot report that its resources have stopped, so `Takeover`
 this host's own settings need proof, nothing else ends the wait. Otherwise the hook gets one attempt (P6.9).
 
 If that host ran only VIPs and was replaced because it fell silent, the supervisor probes for them
-(`resources/vip/probe.py`), and the wait ends if no host answers (P6.8).
+(`resources/vip/probe.py`), and the wait ends if no host answers (P6.8). With other resources, that host's
+promise can shorten the wait, on the same condition (`failover/promise.py`, P6.20).
 
 Other hosts may report resources outside that record, above all those of an emergency start (P6.14). The
 leader waits for them last, when nothing else blocks it, because only then does such a host stop them.
@@ -32,6 +33,7 @@ from __future__ import annotations
 import enum
 from typing import Callable, NamedTuple
 
+from raftctl.failover import promise
 from raftctl.failover.model import (
     FENCE_AFTER_FAILURES,
     NOTICE_INTERVAL_NS,
@@ -73,6 +75,8 @@ STALL_NS = 250_000_000
 STALL_GRACE_NS = 700_000_000
 # The supervisor reports the end of a fence script, so this matters only if that report is late.
 FENCE_MARGIN_NS = 2_000_000_000
+# The probes begin this long before a promise ends, and take half of that time.
+_PROBE_AHEAD_NS = 200_000_000
 # A placeholder for the latest record in a cluster that has never started any resources.
 NO_RECORD = Record(0, 0, "", 0, 0, done=True)
 
@@ -160,6 +164,7 @@ class LeaderView(NamedTuple):
     election. `unheard`: before the first record, a server that has not acknowledged this leader, or "".
     `fence_timeout_ns`: the timeout of the fence script, or 0 if there is none that can run against that host.
     `needs_nomination`: it has a database, and may open a record only after the promotion check.
+    `outlasted_term`: the previous leader's term, if its lease had run out before the election; otherwise 0.
     """
 
     term: int
@@ -172,6 +177,7 @@ class LeaderView(NamedTuple):
     unheard: Instance = ""
     fence_timeout_ns: int = 0
     needs_nomination: bool = False
+    outlasted_term: int = 0
 
     @property
     def is_active(self) -> bool:
@@ -434,7 +440,10 @@ class Takeover:
         if not holds:
             return TakeoverTrigger.WAIT_ENDED
         first = holds[0]
-        poll_at = now.plus(_POLL_INTERVAL_NS)
+        promise_ns = self._trusted_promise_ns(record, leadership)
+        probe_in_ns = now.until(leadership.since.plus(promise_ns - _PROBE_AHEAD_NS)) if promise_ns else 0
+        is_probe_due = self._may_probe(record, leadership) or (promise_ns and not probe_in_ns)
+        poll_at = now.plus(min(probe_in_ns or _POLL_INTERVAL_NS, _POLL_INTERVAL_NS))
         return TakeoverPlan(
             blocker=first.reason.value.format(host=self._name(first.instance)),
             until=first.until,
@@ -442,7 +451,7 @@ class Takeover:
             due=min([*(hold.until for hold in holds if hold.until), poll_at], key=now.until),
             needs_proof=bool(proof),
             fence=fence,
-            probe=record.index if self._may_probe(record, leadership) else 0,
+            probe=record.index if is_probe_due else 0,
             emergency=first.instance if first.reason is HoldReason.EMERGENCY else "",
         )
 
@@ -470,7 +479,7 @@ class Takeover:
         if pause.is_on or not self.local_report:
             return None
         if self.local_report.has_resources:
-            return self._open_entry(self.local_report)
+            return self._open_entry(self.local_report, NO_RECORD)
         # No new record replaces it, and a pause would keep it open.
         return None if record.done else encode_done(record.index)
 
@@ -490,12 +499,16 @@ class Takeover:
         failed = self._failed.get(record.instance, _FailedStops())
         return max(record.stop_failures, failed.failures if failed.record == record.index else 0)
 
-    def _open_entry(self, report: Report, *, needs_proof: bool = False) -> bytes:
-        """Return an entry that opens a record for this host. With `needs_proof`, it keeps that demand."""
+    def _open_entry(self, report: Report, record: Record) -> bytes:
+        """Return an entry that extends this host's `record`, or opens one if that is `NO_RECORD`."""
         own_ns = self._delay if takeover_record.allows_processes(report.stop_limit_ns) else 0
         delay_ns = max(own_ns, report.vip_expiry_ns, report.watchdog_delay_ns, self.follower_wait_ns)
-        needs_proof = needs_proof or self._needs_proof
-        return encode_open(self._own, delay_ns, report.stop_limit_ns, needs_proof=needs_proof)
+        limit_ns = record.with_promise(report.stop_limit_ns, self._term, self._own_promise_ns(record))
+        return encode_open(self._own, delay_ns, limit_ns, needs_proof=record.needs_proof or self._needs_proof)
+
+    def _own_promise_ns(self, record: Record) -> int:
+        report = self.local_report
+        return report.promise_ns if report and 0 < report.record == record.index else 0
 
     def _extend_entry(self, record: Record) -> bytes | None:
         """Return an entry that extends this host's open record if it no longer covers the resources."""
@@ -506,8 +519,9 @@ class Takeover:
             or report.vip_expiry_ns > record.delay_ns
             or report.watchdog_delay_ns > record.delay_ns
             or self.follower_wait_ns > record.delay_ns
+            or self._own_promise_ns(record) > record.promise_ns(self._term)
         ):
-            return self._open_entry(report, needs_proof=record.needs_proof)
+            return self._open_entry(report, record)
         return None
 
     def _managed_entry(self, record: Record, pause: Pause) -> bytes | None:
@@ -576,9 +590,20 @@ class Takeover:
             and leadership.silence_ns > 0
         )
 
+    def _trusted_promise_ns(self, record: Record, leadership: LeaderView) -> int:
+        """Return the promise of the host of `record`, if this leader may rely on it; otherwise 0 (P6.20)."""
+        # h1 keeps a promise only in the term in which it has made it: it may run an older release in the
+        # next. And after a RELEASE, h2 is elected before the moment from which h1's keeper counts.
+        promise_ns = record.promise_ns(leadership.outlasted_term)
+        is_distrusted = self._delay > promise.LONGEST_DELAY_NS or self._lacks_proof(record)
+        return promise_ns if promise.is_binding(promise_ns) and not is_distrusted else 0
+
     def _is_gone(self, record: Record, leadership: LeaderView) -> bool:
         """Return True if unanswered probes have ended the wait for `record` (P6.8)."""
-        return self._may_probe(record, leadership) and self._unanswered == _Evidence(self._term, record.index)
+        return self._may_probe(record, leadership) and self._is_unanswered(record)
+
+    def _is_unanswered(self, record: Record) -> bool:
+        return self._unanswered == _Evidence(self._term, record.index)
 
     def _owes_fence(self, record: Record, leadership: LeaderView) -> bool:
         """Return True if the fence script must have its attempt before this leader starts (P6.9)."""
@@ -698,6 +723,10 @@ class Takeover:
         # The delay of a record that needs proof is only there for a leader that cannot read that demand.
         recorded = self._delay if record.needs_proof else record.delay_ns
         delay = max(recorded, self._delay) if record.allows_processes else recorded
+        # A VIP that is still there shows that h1 has not kept its promise.
+        has_no_vips = self.local_report is not None and not self.local_report.vips
+        if has_no_vips or self._is_unanswered(record):
+            delay = min(self._trusted_promise_ns(record, leadership) or delay, delay)
         # A late host is fenced even if it responds, so h1 must have had the time to report (P6.9).
         may_be_fenced = record.needs_proof or leadership.fence_timeout_ns > 0
         return max(delay, SILENT_NS) if may_be_fenced else delay

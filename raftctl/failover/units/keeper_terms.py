@@ -17,6 +17,8 @@ instruction.
 5. Only raftctl can run the `follower` hook or end a `lead` command. So the keeper kills a silent supervisor
    that owes either, and systemd runs `after-stop`. If that is silent too, the keeper stops the hook units.
 6. A keeper that has overslept has woken with the rest of the host, and kills nothing for `WAKING_NS`.
+7. Under a promise (`failover/promise.py`), the keeper marks the terms, removes the VIPs and demotes the
+   database at a fixed time after the lease. The supervisor cannot postpone that, only finish its stop first.
 
 Times are nanoseconds of CLOCK_BOOTTIME, which includes a suspend.
 """
@@ -53,12 +55,20 @@ class HookTerms(NamedTuple):
     pid: int = 0
 
 
+class PromiseTerms(NamedTuple):
+    """The keeper removes `vips` and demotes the database `halt_after_ns` after the end of the lease."""
+
+    halt_after_ns: int
+    vips: tuple[str, ...] = ()
+
+
 class LeasedUnits(NamedTuple):
     """The listed units that depend on the lease, in stop order, and their deadline after its end.
 
     The last name may be `DATABASE`, which the keeper demotes at once. `are_halted`: the controller has asked
     for each to be killed, frozen or demoted. `are_frozen`: all are frozen, and so are the hook units.
     `hooks` has neither parts nor a `pid` yet, and `are_hook_units_halted` is like `are_halted`.
+    If it `is_stopping`, the promise in the terms stays, even one that an earlier supervisor has made.
     """
 
     names: tuple[str, ...]
@@ -67,10 +77,12 @@ class LeasedUnits(NamedTuple):
     are_frozen: bool = False
     hooks: HookTerms | None = None
     are_hook_units_halted: bool = True
+    promise: PromiseTerms | None = None
+    is_stopping: bool = False
 
 
 class Terms(NamedTuple):
-    """What the keeper enforces. Without `groups` or `hooks`, it does nothing."""
+    """What the keeper enforces. Without `groups`, `hooks` or a `promise`, it does nothing."""
 
     lease_end_ns: int = 0
     silent_at_ns: int = 0
@@ -81,10 +93,11 @@ class Terms(NamedTuple):
     has_expired: bool = False
     """The keeper has begun to stop the units."""
     hooks: HookTerms | None = None
+    promise: PromiseTerms | None = None
 
     @property
     def is_in_force(self) -> bool:
-        return bool(self.groups or self.hooks)
+        return bool(self.groups or self.hooks or self.promise)
 
     @property
     def patience_ns(self) -> int:
@@ -146,6 +159,7 @@ def renew(
         kill_after_ns=units.kill_after_ns,
         groups=tuple(groups.get(name, (name,)) for name in units.names),
         hooks=hooks,
+        promise=before.promise if units.is_stopping else units.promise,
     )
     if lease_ns:
         return terms._replace(silent_at_ns=now_ns + _after_stop_ns(terms))

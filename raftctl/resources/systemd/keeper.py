@@ -32,7 +32,7 @@ from raftctl.resources.settings import kill_after_ns
 from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.guards import FlagState
 from raftctl.resources.systemd.hook_flag import is_root_service
-from raftctl.resources.systemd.keeper_file import LeaseFile
+from raftctl.resources.systemd.keeper_file import DEMOTE, PROMISE, LeaseFile
 from raftctl.resources.systemd.systemctl import RESPONSE_TIMEOUT_NS
 from raftctl.storage.incidents import Incidents
 from raftctl.util import codec
@@ -42,7 +42,6 @@ from raftctl.util.installation import read_resource
 from raftctl.util.quantities import SECOND
 
 CHECK_NS = 5 * SECOND
-_DEMOTE = "demote.sh"
 
 
 def unit_name(service_name: str) -> str:
@@ -60,7 +59,7 @@ def script_environment(service_name: str, data_dir: str) -> dict[str, str]:
         "KILLED": Incidents(data_dir).kills_path,
         "KEEPER_LEASED_SIZE": str(FlagState.LEASED.value),
         "KEEPER_DATABASE": DATABASE,
-        "KEEPER_DEMOTE": _DEMOTE,
+        "KEEPER_DEMOTE": DEMOTE,
         "KEEPER_KILL_REASON": KillReason.FROZEN_DAEMON.value,
     }
 
@@ -178,7 +177,7 @@ class KeeperUnit:
             self._demote_error = ""
             try:
                 if text != self._demote:
-                    write_atomic(os.path.join(self._file.directory, _DEMOTE), os.fsencode(text))
+                    write_atomic(os.path.join(self._file.directory, DEMOTE), os.fsencode(text))
                     self._demote = text
             except OSError as error:
                 self._demote_error = f"cannot write to {self._file.directory}: {reason(error)}"
@@ -223,8 +222,9 @@ class KeeperUnit:
 
         self._failure = "it has exited"
         self._is_current = True
-        with contextlib.suppress(FileExistsError):
-            os.mkfifo(self._pipe, 0o600)
+        for pipe in self._pipe, os.path.join(self._file.directory, PROMISE):
+            with contextlib.suppress(FileExistsError):
+                os.mkfifo(pipe, 0o600)
         path = os.path.join(self._file.directory, "keeper.sh")
         with open(f"{path}.new", "wb") as file:
             file.write(self._script)

@@ -20,9 +20,9 @@ load() {
     # If this script has overslept, the whole host has stalled. raftctl wakes now too, and does less harm.
     [ "$now" -le $((${wake_at:-$now} + WAKING)) ] || spare_until=$((now + WAKING))
     wake_at=$now
-    line='' again=-
-    until [ "$line" = "$again" ]; do  # a write may tear what is read
-        again=$line
+    line='' first='' again=-
+    until [ "$line$first" = "$again" ]; do  # a write may tear what is read
+        again=$line$first
         [ -s terms ] || exit 0
         { read -r line; read -r first; } < terms
     done
@@ -31,19 +31,23 @@ load() {
     poll=$(($4 < 40 ? 10 : $4 > 240 ? 60 : $4 / 4))
     stop_at=$(($2 + $5 > $3 ? $2 + $5 : $3))
     kill_at=$(($2 + $4 > $3 ? $2 + $4 : $3))
+    set -- $first
+    halt_at=''
+    [ "${1-}" != promise ] || halt_at=$((lease_end + $2))
 }
 
 is_due() { [ -n "$first" ] && [ "$now" -ge "$stop_at" ]; }
+is_halt_due() { [ -n "$halt_at" ] && [ "$now" -ge "$halt_at" ]; }
 
 # Any other flag belongs to a pause or an emergency start.
 is_leased() { [ ! -e ../allow-start ] || [ "$(stat -c %s ../allow-start)" = "$KEEPER_LEASED_SIZE" ]; }
 
-groups() { sed -e 1d -e '/^$/,$d' -e "/^$KEEPER_DATABASE\$/d" -e '/^hooks /d' terms; }
+groups() { sed -e 1d -e '/^$/,$d' -e "/^$KEEPER_DATABASE\$/d" -e '/^hooks /d' -e '/^promise /d' terms; }
 
 # This does not wait for the units, as no later moment is sure to be in time. Its output goes through a pipe,
-# so that a stuck journal cannot block it.
+# so that a stuck journal cannot block it. $1 is the test of whether it is due.
 demote() {
-    while sed '/^$/,$d' terms | grep -qx "$KEEPER_DATABASE" && load && is_due; do
+    while sed '/^$/,$d' terms | grep -qx "$KEEPER_DATABASE" && load && $1; do
         said=$(sh "$KEEPER_DEMOTE" 2>&1) && return
         echo "<3>demote has failed: $said" &
         nap 100
@@ -124,7 +128,28 @@ end_hooks() {
     done
 }
 
+# A promise counts only for a lease that runs out, so this need not poll for a RELEASE. raftctl writes a line
+# to descriptor 4 when the promise changes, and makes none unless that pipe is open.
+keep_promise() {
+    kept=''
+    while load; do
+        if [ -z "$halt_at" ]; then
+            read -r _ <&4
+        elif ! is_halt_due || [ "$kept" = "$lease_end" ]; then
+            seconds $((halt_at > now ? halt_at - now : poll))
+            timeout --foreground "$seconds" head -n 1 <&4 > /dev/null
+        elif kept=$lease_end && is_leased; then
+            printf 1 1<> terms
+            demote is_halt_due &
+            set -- $first
+            shift 2
+            [ $# = 0 ] || printf 'address flush to %s dynamic\n' "$@" | ip -force -batch -
+        fi
+    done
+}
+
 stopped='' finished='' recorded=''
+[ -p promise ] && ip -batch /dev/null && keep_promise 4<> promise &
 while load; do
     if [ -z "$first" ] || [ "$times" = "$finished" ]; then
         nap $((4 * poll))
@@ -140,7 +165,7 @@ while load; do
         stopped=$times
         printf 1 1<> terms
         rm -f ../allow-start
-        demote &
+        demote is_due &
         end_hooks &
         # The journal may be as stuck as raftctl is.
         echo "<4>the lease has ended, and $SERVICE has not stopped its units; stopping them" &

@@ -5,12 +5,14 @@ first line has fixed columns, so that each process can write its own. A line for
 an empty one:
 
     EXPIRED LEASE_END SILENT_AT KILL_AFTER PATIENCE
+    promise HALT_AFTER 10.0.0.50
     app.service
     postgresql.service postgresql@15-main.service
     replication
     hooks PID GRACE KILL_AFTER feeds.service
 
-The last two stand for the primary role of a database, and for the `HookTerms`.
+The last two stand for the primary role of a database, and for the `HookTerms`. The `PromiseTerms` come
+first, and only for a keeper that holds the named pipe `promise` open; that of 2.0 would take them for units.
 Times are in hundredths of a second, as in /proc/PID/stat. A keeper can outlive a rollback, so it must
 understand the terms of the previous release.
 """
@@ -23,13 +25,15 @@ import logging
 import os
 
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.units.keeper_terms import HookTerms, Terms, lease_end_ns
+from raftctl.failover.units.keeper_terms import HookTerms, PromiseTerms, Terms, lease_end_ns
 from raftctl.resources.systemd import guards
 from raftctl.util.fs import reason
 from raftctl.util.quantities import MILLISECOND
 
 _TICK_NS = 10 * MILLISECOND
 _HOOKS = "hooks"
+PROMISE = "promise"
+DEMOTE = "demote.sh"
 _WIDTH = 15
 _LEASE_END_AT = 2
 _TIMES_AT = _LEASE_END_AT + _WIDTH + 1
@@ -46,6 +50,8 @@ def _times(terms: Terms) -> bytes:
 
 def _rows(terms: Terms) -> bytes:
     rows = [" ".join(group) for group in terms.groups]
+    if promise := terms.promise:
+        rows.insert(0, " ".join((PROMISE, str(promise.halt_after_ns // _TICK_NS), *promise.vips)))
     if hooks := terms.hooks:
         times = _columns(hooks.grace_ns, hooks.kill_after_ns).decode().split()
         rows.append(" ".join((_HOOKS, str(hooks.pid), *times, *hooks.units)))
@@ -80,12 +86,14 @@ class LeaseFile:
                 first, *lines = file.read().split("\n")
             expired, lease_end, silent_at, kill_after, _ = map(int, first.split())
             rows = tuple(itertools.takewhile(bool, (tuple(line.split()) for line in lines)))
-            groups = tuple(row for row in rows if row[0] != _HOOKS)
+            groups = tuple(row for row in rows if row[0] not in (_HOOKS, PROMISE))
+            promises = (PromiseTerms(int(row[1]) * _TICK_NS, row[2:]) for row in rows if row[0] == PROMISE)
+            promise = next(promises, None)
             hooks = next((_parse_hooks(row) for row in rows if row[0] == _HOOKS), None)
-        except (OSError, ValueError):
+        except (OSError, ValueError, IndexError):
             return None  # `KeeperUnit` replaces the file, or reports why it cannot
         times_ns = lease_end * _TICK_NS, silent_at * _TICK_NS, kill_after * _TICK_NS
-        return Terms(*times_ns, groups, bool(expired), hooks)
+        return Terms(*times_ns, groups, bool(expired), hooks, promise)
 
     def update(self, before: Terms, terms: Terms) -> None:
         """Write what differs from `before`; the node or the keeper may change the rest. Raises `OSError`."""
@@ -99,6 +107,21 @@ class LeaseFile:
             if (text := _rows(terms)) != _rows(before):
                 os.posix_fallocate(file.fileno(), _GROUPS_AT, len(text))
                 os.pwrite(file.fileno(), text, _GROUPS_AT)
+        if terms.promise != before.promise:
+            self._tell_keeper(b"\n")
+
+    def can_keep_promise(self, *, has_database: bool) -> bool:
+        """Return True if a keeper is running that can remove VIPs, and demote the database, if any."""
+        return self._tell_keeper(b"") and (not has_database or os.path.exists(f"{self.directory}/{DEMOTE}"))
+
+    def _tell_keeper(self, text: bytes) -> bool:
+        """Return False if no keeper reads the pipe. One that starts later reads the terms first."""
+        try:
+            pipe = os.open(f"{self.directory}/{PROMISE}", os.O_WRONLY | os.O_NONBLOCK)
+            with open(pipe, "wb", buffering=0) as file:
+                return file.write(text) is not None
+        except OSError:
+            return False
 
     def write_lease_end(self, end_ns: int) -> None:
         """Write only the end of the lease, if there is a file. Raises `OSError`."""

@@ -2238,4 +2238,40 @@ MUTANTS = (
         "",
         ("unit cluster/database/manual_promotion",),
     ),
+    # --- P6.20: the promise to halt
+    Mutant(
+        "promise_is_trusted_after_a_release",
+        "cluster/leadership/takeover.py",
+        "record.promise_ns(leadership.outlasted_term)",
+        "record.promise_ns(record.term)",
+        ("unit cluster/leadership/takeover_promise",),
+    ),
+    Mutant(
+        "promise_overrides_a_raised_delay",
+        "cluster/leadership/takeover.py",
+        "self._delay > promise.LONGEST_DELAY_NS or ",
+        "",
+        ("unit cluster/leadership/takeover_promise",),
+    ),
+    Mutant(
+        "withdrawn_promise_is_trusted",
+        "cluster/leadership/takeover.py",
+        "promise.is_binding(promise_ns) and not is_distrusted",
+        "not is_distrusted",
+        ("unit cluster/leadership/takeover_promise",),
+    ),
+    Mutant(
+        "promise_needs_no_probes",
+        "cluster/leadership/takeover.py",
+        "if has_no_vips or self._is_unanswered(record):",
+        "if True:",
+        ("unit cluster/leadership/takeover_promise",),
+    ),
+    Mutant(
+        "promise_of_another_record_is_proposed",
+        "cluster/leadership/takeover.py",
+        "report and 0 < report.record == record.index",
+        "report",
+        ("unit cluster/leadership/takeover_promise",),
+    ),
 )

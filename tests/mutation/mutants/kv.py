@@ -136,4 +136,19 @@ MUTANTS = (
         "        return SlotState.FREE\n",
         ("unit kv/jobs",),
     ),
+    # --- P6.20: the promise to halt
+    Mutant(
+        "promise_outlives_its_term",
+        "kv/takeover_record.py",
+        "terms == min(term - self.term, _LAST_DIGITS)",
+        "term",
+        ("unit cluster/leadership/takeover_promise",),
+    ),
+    Mutant(
+        "stop_limit_is_not_rounded",
+        "kv/takeover_record.py",
+        "limit_ns + -limit_ns % MILLISECOND + ",
+        "limit_ns + ",
+        ("unit cluster/leadership/takeover_promise",),
+    ),
 )

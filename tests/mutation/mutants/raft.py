@@ -7,8 +7,8 @@ MUTANTS = (
     Mutant(
         "vote_reply_before_sync",
         "raft/election.py",
-        "    state.send(peer, VoteReply(state.term, granted))",
-        "    state.send_now(peer, VoteReply(state.term, granted))",
+        "    state.send(peer, VoteReply(state.term, granted, has_waited_out))",
+        "    state.send_now(peer, VoteReply(state.term, granted, has_waited_out))",
         ("simulation crashes",),
     ),
     Mutant(
@@ -1318,5 +1318,34 @@ MUTANTS = (
         " and now.within(self._published_lease)",
         "",
         ("unit raft/core_flow",),
+    ),
+    # --- P6.20: the promise to halt
+    Mutant(
+        "released_voter_has_waited_out",
+        "raft/lease.py",
+        "return not why_ended(state, sticky.to, sticky.incarnation, sticky.term)",
+        "return True",
+        ("unit raft/outlasted_lease",),
+    ),
+    Mutant(
+        "any_term_is_waited_out",
+        "raft/lease.py",
+        "sticky.term != term or ",
+        "",
+        ("unit raft/outlasted_lease",),
+    ),
+    Mutant(
+        "early_vote_is_ignored",
+        "raft/election.py",
+        " and not candidacy.is_early",
+        "",
+        ("unit raft/outlasted_lease",),
+    ),
+    Mutant(
+        "candidate_need_not_wait_out",
+        "raft/election.py",
+        "lease.has_waited_out(state, now, term) and ",
+        "",
+        ("unit raft/outlasted_lease",),
     ),
 )

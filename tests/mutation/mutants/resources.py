@@ -297,7 +297,7 @@ MUTANTS = (
     Mutant(
         "keeper_does_not_demote",
         "resources/systemd/keeper.sh",
-        "&& load && is_due; do",
+        "&& load && $1; do",
         "&& false; do",
         ("unit resources/systemd/keeper",),
     ),
@@ -802,5 +802,41 @@ MUTANTS = (
         "outcome._replace(line=last[0]) if outcome.succeeded else outcome",
         "outcome",
         ("unit resources/database/driver",),
+    ),
+    # --- P6.20: the promise to halt
+    Mutant(
+        "promised_demotion_waits_for_the_supervisor",
+        "resources/systemd/keeper.sh",
+        "demote is_halt_due &",
+        "demote is_due &",
+        ("unit resources/systemd/keeper",),
+    ),
+    Mutant(
+        "keeper_halts_an_emergency_start",
+        "resources/systemd/keeper.sh",
+        "kept=$lease_end && is_leased",
+        "kept=$lease_end",
+        ("unit resources/systemd/keeper",),
+    ),
+    Mutant(
+        "keeper_promises_without_ip",
+        "resources/systemd/keeper.sh",
+        "ip -batch /dev/null && ",
+        "",
+        ("unit resources/systemd/keeper",),
+    ),
+    Mutant(
+        "old_keeper_gets_a_promise",
+        "resources/systemd/keeper_renewal.py",
+        "if not (can_keep or before.promise):",
+        "if False:",
+        ("unit resources/systemd/keeper_renewal",),
+    ),
+    Mutant(
+        "unwritten_promise_is_kept",
+        "resources/systemd/keeper_renewal.py",
+        "can_keep and not self._error",
+        "can_keep",
+        ("unit resources/systemd/keeper_renewal",),
     ),
 )

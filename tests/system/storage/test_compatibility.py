@@ -400,7 +400,7 @@ def test_the_recorded_keeper_uses_the_files_that_the_supervisor_provides(host):
     script = pipe.with_name("keeper.sh").read_text()
     for name, value in keeper.script_environment("raftctl", "/data").items():
         script = script.replace(f'"${name}"', value)
-    uses = f"exec 3<> {pipe.name}\n", f"(sh {keeper._DEMOTE} ", f"grep -qx {DATABASE} "
+    uses = f"exec 3<> {pipe.name}\n", f"(sh {keeper.DEMOTE} ", f"grep -qx {DATABASE} "
     assert [each for each in uses if each not in script] == []
 
 

@@ -232,7 +232,7 @@ def test_p3_a_node_with_a_full_disk_votes():
     follower.give(Received("n1", 1, Vote(7, Position(2, 9))))
     assert follower.write.hard_state.vote == "n1" and not follower.write.entries
     follower.sync()
-    assert VoteReply(7, True) in follower.sent
+    assert VoteReply(7, True, has_waited_out=True) in follower.sent
 
 
 def test_fitting_returns_a_prefix_of_the_entries():

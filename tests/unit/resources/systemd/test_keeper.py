@@ -20,7 +20,7 @@ from raftctl import ipc
 from raftctl.config import locate
 from raftctl.config.schema import Replication
 from raftctl.failover.model import Report, Script
-from raftctl.failover.units.keeper_terms import HookTerms, Terms
+from raftctl.failover.units.keeper_terms import HookTerms, PromiseTerms, Terms
 from raftctl.failover.units.stop import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import guards, keeper
@@ -76,7 +76,7 @@ class Machine:
         (self.directory / "sleep").write_text('#!/bin/sh\necho "$1" >> "$0.log"\nexec /bin/sleep 0.01\n')
         (self.directory / "sleep").chmod(0o755)
         (self.directory / "sleep.log").touch()
-        self.process = self.run_shell(SCRIPT.read_text())
+        self.process = self.run_shell(SCRIPT.read_text(), start_new_session=True)
 
     def run_shell(self, script, **options):
         environment = keeper.script_environment("raftctl", str(self.directory))
@@ -101,7 +101,8 @@ def machine(tmp_path, monkeypatch):
     made.allow(is_leased=True)
     yield made
     if made.process:
-        made.process.kill()
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(made.process.pid, signal.SIGKILL)
         made.process.wait()
 
 
@@ -319,6 +320,67 @@ def test_p10_a_host_with_only_a_database_gets_a_keeper_that_can_demote_it(machin
         wait_for(fake.calls, "the start of the keeper")
     assert subprocess.run(["sh", script], capture_output=True, check=True).stdout == b"demote\n"
     assert not script.stat().st_mode & 0o077, "it has the service's environment"
+
+
+def start_promising(machine, ip='[ "$2" = /dev/null ] || cat >> flushed'):
+    """Start a keeper with a stand-in for `ip`. It leaves the files `flushed` and `demoted`."""
+    directory = Path(machine.file.directory)
+    os.mkfifo(directory / "promise")
+    (machine.directory / "ip").write_text(f"#!/bin/sh\n{ip}\n")
+    (machine.directory / "ip").chmod(0o755)
+    assert not machine.file.can_keep_promise(has_database=False)
+    machine.start()
+    machine.calls()
+    return directory
+
+
+def promise(machine, lease_ns, halt_after_ns):
+    """The supervisor keeps the rest of the keeper waiting."""
+    now_ns = clock.now().boot
+    made = PromiseTerms(halt_after_ns, ("10.0.0.50", "fd00::50"))
+    terms = Terms(now_ns + lease_ns, now_ns + HOUR, HOUR, (("replication",),), promise=made)
+    machine.file.update(machine.file.read(), terms)
+    assert machine.file.read().promise == made
+
+
+@pytest.mark.slow
+def test_p6_the_keeper_keeps_a_promise_whatever_the_supervisor_says(machine):
+    directory = start_promising(machine)
+    wait_for(lambda: machine.file.can_keep_promise(has_database=False), "the keeper's pipe")
+    assert not machine.file.can_keep_promise(has_database=True)
+    (directory / "demote.sh").write_text("echo >> demoted")
+    assert machine.file.can_keep_promise(has_database=True)
+    promise(machine, -SECOND, HOUR)
+    assert machine.calls() == [] and not machine.file.read().has_expired
+    promise(machine, -SECOND, SECOND)  # this must wake it
+    flushed = "address flush to 10.0.0.50 dynamic\naddress flush to fd00::50 dynamic\n"
+    wait_for(lambda: (directory / "demoted").exists(), "the demotion")
+    wait_for(lambda: (directory / "flushed").exists() and (directory / "flushed").read_text(), "the removal")
+    assert machine.calls() == [] and machine.file.read().has_expired
+    assert ((directory / "flushed").read_text(), (directory / "demoted").read_text()) == (flushed, "\n")
+
+
+@pytest.mark.slow
+def test_p6_the_keeper_removes_no_vip_of_an_emergency_start(machine):
+    machine.allow(is_leased=False)
+    promise(machine, -SECOND, SECOND)
+    directory = start_promising(machine)
+    assert machine.calls() == [] and not (machine.file.read().has_expired or (directory / "flushed").exists())
+
+
+@pytest.mark.slow
+def test_p6_a_keeper_without_ip_takes_no_promise(machine):
+    start_promising(machine, ip="exit 127")
+    assert machine.calls() == [] and not machine.file.can_keep_promise(has_database=False)
+
+
+@pytest.mark.slow
+def test_the_keeper_does_not_take_a_promise_for_a_unit(machine):
+    now_ns = clock.now().boot
+    terms = Terms(now_ns - HOUR // 2, 0, HOUR, (("app.service",),), promise=PromiseTerms(HOUR))
+    machine.file.update(machine.file.read(), terms)
+    machine.start()
+    assert machine.calls() == ["stop --job-mode=replace -- app.service"]
 
 
 END_DAEMON = "kill --kill-who=main --signal=KILL -- raftctl.service"

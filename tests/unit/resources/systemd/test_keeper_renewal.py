@@ -11,13 +11,15 @@ from support.fakes.hook_processes import node
 from support.fakes.systemctl import FakeSystemctl
 
 from raftctl.config import locate
-from raftctl.failover.model import ClusterView, NodeReady, Recover, Role, Signal, State
+from raftctl.failover.model import ClusterView, NodeReady, PromiseChecked, Recover, Role, Signal, State
 from raftctl.failover.notify.events import Facts
-from raftctl.failover.units.keeper_terms import Terms
+from raftctl.failover.units.keeper_terms import LeasedUnits, PromiseTerms, Terms
 from raftctl.resources.context import NodeContext
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.manager import Platform, ResourceManager
+from raftctl.resources.systemd.guards import StartFlag
 from raftctl.resources.systemd.keeper_file import LeaseFile
+from raftctl.resources.systemd.keeper_renewal import LeaseRenewal
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
 
@@ -91,6 +93,33 @@ def test_p6_a_supervisor_that_has_not_read_the_journal_leaves_the_terms_alone(su
     supervisor.manager.post(Signal.TICK)
     supervisor.manager.close()
     assert supervisor.file.read() == inherited
+
+
+def test_p6_a_promise_is_kept_only_while_a_keeper_reads_its_pipe_and_the_terms_have_it(
+    supervisor, monkeypatch
+):
+    def refuse(*arguments):
+        raise OSError("full")
+
+    file = supervisor.file
+    posted = []
+    context = NodeContext(supervisor.loop, logging.getLogger("renewal"), node([], 0, "/"))
+    lease = LastingLease(supervisor.loop, lambda: None)
+    renewal = LeaseRenewal(context, lease, posted.append, StartFlag("raftctl"), file, dict)
+    units = LeasedUnits(("app.service",), SECOND, promise=PromiseTerms(SECOND, ("10.0.0.50",)))
+    pipe = Path(file.directory, "promise")
+    os.mkfifo(pipe)
+    renewal.follow(units)
+    assert file.read().promise is None, "the keeper of 2.0.0 would take it for units"
+    with pipe.open("r+b", buffering=0):
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "posix_fallocate", refuse)
+            renewal.follow(units)
+        assert posted == [PromiseChecked(is_kept=False)]
+        renewal.follow(units)
+    renewal.follow(units)
+    assert [each.is_kept for each in posted] == [False, True, False]
+    assert file.read().promise == units.promise, "the next keeper must find it"
 
 
 def test_p6_a_stop_that_the_keeper_has_begun_is_finished_although_the_lease_is_back(supervisor):
