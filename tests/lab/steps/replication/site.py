@@ -233,8 +233,9 @@ class Clients:
 class Site:
     """Three hosts with the database on `servers`. `primary` and `replicas` are as of `settle`."""
 
-    def __init__(self, lab, database, megabytes=0, release=None):
+    def __init__(self, lab, database, megabytes=0, release=None, trials=20):
         self.lab = lab
+        self.trials = trials
         self.database = database
         self.megabytes = megabytes
         self.limit_s = LIMIT_S + megabytes // 2
@@ -362,6 +363,14 @@ class Site:
 
     def signal_database(self, host, name):
         self.run(host, f"systemctl kill -s {name} {self.database.unit}")
+
+    def signal_raftctl(self, host, number):
+        """Signal all processes of the service from outside the host, which is quicker than a command."""
+        self.lab.log(f"    {time.strftime('%T')} signal {number} to raftctl on {host}")
+        group = Path(_lab.cgroups(host)[0], "host/payload/system.slice/raftctl.service/cgroup.procs")
+        for pid in group.read_text().split():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(pid), number)
 
     def erase(self, host):
         """Start the database on `host` again without its data."""
