@@ -120,6 +120,8 @@ def choice_ms(monkeypatch):
 
 
 def test_p10_only_a_restored_database_can_be_chosen_beside_a_primary():
+    site = running()
+    assert site.promote(site.servers[1]).refusal.reason is RefusalReason.PRIMARY_RUNNING
     site, h1, h2 = restored_site()
     assert site.transfer(h2).refusal.reason is RefusalReason.DATABASE_UNFIT
     offer = site.offer(h2)
@@ -158,7 +160,8 @@ def test_p10_a_restore_on_the_primarys_host_is_not_its_final_position():
     site = running()
     h1, h2 = site.servers
     h1.restore("restored-1")
-    h1.writes += [-1] * 100
-    h1.has_failed = True
-    site.until(lambda: site.primaries)
-    assert site.primaries == [h2]
+    h1.has_failed = h2.has_failed = True
+    site.run(1100)
+    h1.has_failed = False
+    site.run(TAKEOVER_MS)
+    assert (site.primaries, h1.unfit) == ([], UnfitReason.DIVERGED)
