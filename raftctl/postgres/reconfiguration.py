@@ -81,10 +81,8 @@ class Reconfiguration:
                 why = self._read_failure()
                 self._files.install(before)
             is_back = self._restart({}) or self._restart(old)  # the value may be from another file
-            raise RaftctlError(
-                f"PostgreSQL does not start with the new {', '.join(old)}: {why}",
-                outcome="it runs with the old settings again" if is_back else "nor does it with the old ones",
-            )
+            now = "it runs with the old settings again" if is_back else "nor does it with the old ones"
+            raise RaftctlError(f"PostgreSQL does not start with the new {', '.join(old)}: {why}; {now}")
 
     def _restart(self, overrides: Mapping[str, str]) -> bool:
         with acting_as(USER):

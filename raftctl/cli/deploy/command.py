@@ -308,7 +308,10 @@ class _Deployment:
         moves = [index for index, step in enumerate(steps) if step.kind is StepKind.CONFIGURE and step.moves]
         if moves and not self._options.dry_run:
             self._perform(steps[: moves[-1] + 1])
-            steps = plan_again()
+            # A new plan repeats `apply` on every host, because the deployment is now unfinished.
+            is_applied = all(step.kind is StepKind.FINISH for step in steps[moves[-1] + 1 :])
+            kept = (StepKind.CONFIGURE, StepKind.FINISH) if is_applied else tuple(StepKind)
+            steps = [step for step in plan_again() if step.kind in kept]
         self._perform(steps)
 
     def _perform(self, steps: Sequence[DeployStep]) -> None:

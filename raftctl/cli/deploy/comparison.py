@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from raftctl.cli.deploy import reverts
-from raftctl.cli.deploy.directory import ETC
+from raftctl.cli.deploy.directory import ETC, list_settings_files
 from raftctl.cli.deploy.host_state import DeployRecord, HostProgram, entry_of
 from raftctl.cli.deploy.messages import CONFIG, HostChange, SiteFile
 from raftctl.config.pending import AddedItems, PendingChanges
@@ -115,6 +115,7 @@ def compare(
         installs=installs,
         upgrades=host.daemon_version is not None and (installs or is_stale),
         applies=bool(writes) or is_unfinished,
+        has_only_settings=bool(writes) and not is_unfinished and {*writes} <= {*list_settings_files(node)},
         restarts=_needs_restart(host, settings, is_rollback=wanted.is_rollback),
         has_trial=has_additions or bool(find_edited_probes(host, settings.loaded, writes)),
         ran_before=ran_before if wanted.is_rollback else tuple(dict.fromkeys((*ran_before, *running_units))),

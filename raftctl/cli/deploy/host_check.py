@@ -121,7 +121,12 @@ def _add_database(change: HostChange, node: NodeConfig, status: StatusReply | No
         return change
     plan = builtin.examine(node)
     settings = database_settings.plan(node, status)
-    return change._replace(database=plan, settings=settings, applies=change.applies or bool(plan.writes))
+    return change._replace(
+        database=plan,
+        settings=settings,
+        applies=change.applies or bool(plan.writes),
+        has_only_settings=change.has_only_settings and bool(settings.writes) and not plan.writes,
+    )
 
 
 def _read_host(

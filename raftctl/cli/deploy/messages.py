@@ -78,6 +78,7 @@ class HostChange(NamedTuple):
     upgrades: bool = False  # the daemon must restart for another program
     applies: bool = False  # `apply` may have something to do
     restarts: bool = False  # and that may include a restart
+    has_only_settings: bool = False  # the step for `settings` leaves nothing for `apply`
     has_trial: bool = False  # the active host can test something that is new
     ran_before: tuple[str, ...] = ()  # the units that the deployment adds, and that ran here without it
 

@@ -184,7 +184,7 @@ def plan_deployment(facts: AllFacts, changes: AllChanges, deployment: str) -> li
     first = [
         host
         for host in active
-        if changes[host].applies
+        if _needs_apply(changes[host])
         and not changes[host].upgrades
         and (not changes[host].restarts or ((has_trial or facts[host].is_open) and _is_ours(changes[host])))
     ]
@@ -213,6 +213,10 @@ def _detach(active: Sequence[str], changes: AllChanges) -> DeployStep:
     return DeployStep(StepKind.DETACH, tuple(host for host in active if changes[host].releases_database))
 
 
+def _needs_apply(change: HostChange) -> bool:
+    return change.applies and not change.has_only_settings
+
+
 def _is_ours(change: HostChange) -> bool:
     return not change.is_foreign or change.version == __version__
 
@@ -228,7 +232,7 @@ def _restart(kind: StepKind, host: str, facts: AllFacts) -> DeployStep:
 
 def _update(hosts: Sequence[str], facts: AllFacts, changes: AllChanges) -> list[DeployStep]:
     restarting = [host for host in hosts if changes[host].restarts or changes[host].upgrades]
-    applying = tuple(host for host in hosts if changes[host].applies and host not in restarting)
+    applying = tuple(host for host in hosts if _needs_apply(changes[host]) and host not in restarting)
     return [DeployStep(StepKind.APPLY, applying), *(_restart(StepKind.RESTART, h, facts) for h in restarting)]
 
 

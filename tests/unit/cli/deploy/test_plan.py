@@ -64,6 +64,12 @@ def test_a_reload_is_tried_on_the_active_host_first():
     assert between(deploy(RELOAD)) == ["TRY h2", "APPLY h1 h3"]
 
 
+def test_an_edit_of_only_the_databases_settings_runs_no_apply():
+    change = RELOAD._replace(settings=SettingsPlan(writes=("postgresql.conf",)))
+    assert between(deploy(change, h3=HostChange())) == ["RELOAD h1 h2", "TRY h2", "APPLY h1"]
+    assert between(deploy(change._replace(has_only_settings=True), h3=HostChange())) == ["RELOAD h1 h2"]
+
+
 @pytest.mark.parametrize("change", [RESTART, HostChange(upgrades=True), RESTART._replace(upgrades=True)])
 def test_the_active_host_restarts_last_and_once(change):
     assert between(deploy(change)) == ["RESTART h1", "RESTART h3", "RESTART h2 moves"]
