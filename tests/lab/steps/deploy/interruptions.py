@@ -17,7 +17,7 @@ from steps.deploy.site import LIMIT_S, NGINX, PROGRAM, SERVERS, VIP, WITNESS
 
 _STEP = re.compile(
     r"h\d: (checked|saving|trying|applying|confirming|moving|finishing|starting (raftctl|the units)|"
-    r"(?P<alone>restarting|upgrading) raftctl(?!\.))"
+    r"reloading the database|(?P<alone>(restarting|upgrading) raftctl(?!\.)|restarting the database.*))"
 )
 # Each phase of a rotation has the same steps.
 _PHASE = re.compile(r"all hosts now \w+")
@@ -47,7 +47,7 @@ def _vanish(site, deployment):
     subprocess.run(site.as_operator("nft", "delete table inet ssh"), check=True)
 
 
-_WAYS = (_press_ctrl_c, _close_connections)
+WAYS = (_press_ctrl_c, _close_connections)
 
 
 def _steps(deployment):
@@ -60,12 +60,12 @@ def _steps(deployment):
             yield phase, match[0 if match["alone"] else 1]
 
 
-def _interrupt_each_step(site, way, *options, has_vip=True):
+def _interrupt_each_step(site, way, *options, has_vip=True, **keywords):
     """Interrupt the command at its first new step, and repeat until it has none. Return the last result."""
     request = f"curl -fsS -m 1 http://{VIP}/"
     seen = set()
     while True:
-        deployment = site.start(*options)
+        deployment = site.start(*options, **keywords)
         step = next((step for step in _steps(deployment) if step not in seen), None)
         if step is None:
             expect(len(seen) > 2, f"the command has had only these steps: {seen}")
@@ -81,7 +81,8 @@ def _interrupt_each_step(site, way, *options, has_vip=True):
             return result
 
 
-def _finish_despite(site, way, *options, **keywords):
+def finish_despite(site, way, *options, **keywords):
+    """Interrupt the command in that `way` at each of its steps, and expect its repetitions to finish it."""
     status = _interrupt_each_step(site, way, *options, **keywords).status
     expect(status == 0, f"the last repetition has exited with {status}")
     site.expect_deployed()
@@ -89,13 +90,13 @@ def _finish_despite(site, way, *options, **keywords):
 
 def interrupted_installation(site):
     """A first installation is interrupted. The nginx that already runs is never stopped."""
-    for index, way in enumerate(_WAYS):
+    for index, way in enumerate(WAYS):
         if index:
             site.lab("kill", *HOSTS)
             site.replace(*HOSTS)
             (site.directory / "secret").unlink()
         process = site.run("h2", "systemctl enable -q --now nginx && cat /run/nginx.pid")
-        _finish_despite(site, way, has_vip=False)
+        finish_despite(site, way, has_vip=False)
         expect(site.run("h2", "cat /run/nginx.pid") == process, "nginx was restarted")
 
 
@@ -105,14 +106,14 @@ def _interrupt_reload(site, ways):
     site.configure(monitor=CHECK)
     with site.client():
         for way in ways:
-            _finish_despite(site, way)
+            finish_despite(site, way)
             site.deploy("--rollback")
             site.expect_file("config.json", text=before)
 
 
 def interrupted_reload(site):
     """The addition of a monitor is interrupted. The client never is, and --rollback still works."""
-    _interrupt_reload(site, _WAYS)
+    _interrupt_reload(site, WAYS)
 
 
 def vanished_operator(site):
@@ -123,22 +124,22 @@ def vanished_operator(site):
 def interrupted_restart(site):
     """A change that needs a restart is interrupted. With all repetitions, it costs one switchover."""
     site.install()
-    for seconds, way in enumerate(_WAYS, 4):
+    for seconds, way in enumerate(WAYS, 4):
         site.configure(**{RESTART_KEY: f"{seconds} s"})
         with site.client(interruptions=1):
-            _finish_despite(site, way)
+            finish_despite(site, way)
 
 
 def interrupted_upgrade(site):
     """An upgrade is interrupted. With all repetitions, it costs one switchover."""
     old = site.earlier_release()
     site.install_by_hand(program=old)
-    for index, way in enumerate(_WAYS):
+    for index, way in enumerate(WAYS):
         if index:
             site.on(HOSTS, f"python3 /opt/{old} pack --compile -o {PROGRAM} && raftctl svcinstall")
             site.on(HOSTS, "raftctl svcrestart")
         with site.client(interruptions=1):
-            _finish_despite(site, way)
+            finish_despite(site, way)
         versions = {row["version"] for row in site.status(WITNESS)["members"]}
         expect(versions == {__version__}, f"the hosts run {versions}")
 
@@ -147,9 +148,9 @@ def interrupted_rotation(site):
     """A rotation is interrupted. The client never is."""
     site.install()
     with site.client():
-        for way in _WAYS:
+        for way in WAYS:
             old = (site.directory / "secret").read_text()
-            _finish_despite(site, way, "--rotate-secret")
+            finish_despite(site, way, "--rotate-secret")
             expect_rotated(site, old)
 
 
@@ -173,7 +174,7 @@ def _prepare_to_list_nginx(site, monitor):
 def interrupted_rollback(site):
     """--rollback is interrupted while it gives nginx back to both servers."""
     _prepare_to_list_nginx(site, CHECK)
-    for way in _WAYS:
+    for way in WAYS:
         with _undoing(site, interruptions=1):
             site.deploy()
             result = _interrupt_each_step(site, way, "--rollback")
@@ -184,7 +185,7 @@ def interrupted_trial(site):
     """A trial that fails is interrupted, and then the rollback after it. Each rollback may move nginx."""
     _prepare_to_list_nginx(site, WRONG_MONITOR)
     with _undoing(site, interruptions=2):
-        for way, text in zip(_WAYS, ("waiting for the new monitor", "applying the change")):
+        for way, text in zip(WAYS, ("waiting for the new monitor", "applying the change")):
             deployment = site.start()
             deployment.read_until(text)
             way(site, deployment)

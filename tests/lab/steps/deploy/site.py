@@ -346,9 +346,9 @@ class Site:
         expect(count <= interruptions, f"the client was interrupted {count} times, not {interruptions}")
 
 
-def on_terminal(*answers):
+def on_terminal(*answers, program=CHECKOUT):
     """Return a `program` for `Site.deploy` that expects each (prompt, answer) in turn."""
-    return sys.executable, "-ISc", _TERMINAL, json.dumps(answers), *CHECKOUT
+    return sys.executable, "-ISc", _TERMINAL, json.dumps(answers), *program
 
 
 def download(lab, *more):

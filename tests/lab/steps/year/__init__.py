@@ -1,0 +1,1 @@
+"""The steps of `year` that run its database. Each takes a `Year`, and leaves the site healthy."""
