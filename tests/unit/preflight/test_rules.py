@@ -79,7 +79,6 @@ def run_commands(world, capfd):
 STARTS = {"check-config", "svcrestart", "apply"}
 
 
-# The commands that refuse a file are those that did in release 1.1.0.
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "text", "refusing", "stops_reload"),
