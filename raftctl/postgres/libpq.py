@@ -87,6 +87,7 @@ class PgConnection:
     def __init__(self, conninfo: str) -> None:
         """Raises `QueryError`."""
         self._pq = load()
+        self._prepared: dict[str, str] = {}
         end_s = time.monotonic() + TIMEOUT_S
         self._handle = self._pq.PQconnectStart(os.fsencode(f"{conninfo} gssencmode=disable"))
         self._pq.PQsetErrorVerbosity(self._handle, _VERBOSE)
@@ -126,6 +127,14 @@ class PgConnection:
         if error:
             raise QueryError(error.decode(errors="replace"))
         return rows
+
+    def execute(self, sql: str, timeout_s: float = TIMEOUT_S) -> Rows:
+        """Like `query`, but the server plans this one statement only once."""
+        if sql not in self._prepared:
+            name = f"raftctl_{len(self._prepared)}"
+            self.query(f"prepare {name} as {sql}", timeout_s)
+            self._prepared[sql] = name
+        return self.query(f"execute {self._prepared[sql]}", timeout_s)
 
     def hash_password(self, password: str, role: str) -> str:
         """Return a SCRAM secret, so that the password reaches neither the server nor its log."""

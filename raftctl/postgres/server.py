@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import signal
 import stat
+import struct
 import threading
 import time
 from collections.abc import Iterator
@@ -28,6 +30,14 @@ EMPTY = "replica empty"
 # A promotion waits this long for the readers that hold up the replay.
 _READERS_S = 0.3
 _PROMOTION_S = 3600.0
+# After this long, `demote.sh` takes over a planned stop, with its own time limits.
+_QUICK_STOP_S = 0.9
+# The start of pg_control in these versions of its format, up to the latest checkpoint; see pg_control.h.
+_CONTROL = struct.Struct("@QIIiqQ")
+_CONTROL_VERSIONS = range(1300, 1801)
+_SHUT_DOWN = 1
+_IN_PRODUCTION = 6
+_CONSUMERS = "select active_pid from pg_replication_slots where database > '' and active"
 # Some file systems record times only to the second.
 _SETTLED_NS = 2_000_000_000
 # The session ends by itself if raftctl is frozen, because a smart shutdown would wait for it.
@@ -208,17 +218,18 @@ class PgServer:
             self._system = int(rows[0][0])
         return self._connection
 
-    def query(self, sql: str, timeout_s: float = TIMEOUT_S) -> Rows:
+    def query(self, sql: str, timeout_s: float = TIMEOUT_S, *, is_frequent: bool = False) -> Rows:
         """Run statements that can be repeated."""
+        run = PgConnection.execute if is_frequent else PgConnection.query
         end_s = time.monotonic() + timeout_s
         with self.locked(timeout_s):
             old = self._connection
             try:
-                return self.session().query(sql, timeout_s)
+                return run(self.session(), sql, timeout_s)
             except QueryError:
                 if old is None or old.is_open or old is not self._connection or time.monotonic() >= end_s:
                     raise
-            return self.session().query(sql, timeout_s)  # the server had closed the connection
+            return run(self.session(), sql, timeout_s)  # the server had closed the connection
 
     def close(self) -> None:
         with self.locked():
@@ -232,7 +243,7 @@ class PgServer:
             pid, _, _, phase = self.require_postmaster()
             if phase == "standby":
                 raise NeedsRestart("PostgreSQL must restart after an interrupted promotion")
-            ((role, lsn, replayed),) = self.query(_STATE)
+            ((role, lsn, replayed),) = self.query(_STATE, is_frequent=True)
         # At the end of an archive, it keeps running restore_command.
         if role and os.path.exists(self._restore_marker):
             if role == "replica" and self.query(_TARGET):  # a promotion would be fatal
@@ -309,15 +320,43 @@ class PgServer:
                 )
             time.sleep(0.001)
 
+    def _read_checkpoint(self, state: int) -> int:
+        """Return the location of the latest checkpoint if pg_control shows `state`, and otherwise 0."""
+        content = read_bytes(f"{self.data}/global/pg_control").ljust(_CONTROL.size, b"\0")
+        _, version, _, found, _, location = _CONTROL.unpack_from(content)
+        return int(location) if version in _CONTROL_VERSIONS and found == state else 0
+
+    def _stop_quickly(self, restart: Callable[[], object]) -> int | None:
+        """Stop a sound primary without a process, and return its last checkpoint, or 0 if that takes long.
+
+        Return None and do nothing if anything is unusual.
+        """
+        try:
+            pid = self.require_postmaster().pid
+            before = self._read_checkpoint(_IN_PRODUCTION)
+            if not before or os.path.exists(f"{self.data}/raftctl.promoting") or self.query(_CONSUMERS, 1.0):
+                return None
+            os.kill(pid, signal.SIGINT)
+        except (RaftctlError, OSError):
+            return None  # `demote.sh` copes with that
+        restart()
+        end_s = time.monotonic() + _QUICK_STOP_S
+        # A read during the write could show the new state with the old checkpoint.
+        while (checkpoint := self._read_checkpoint(_SHUT_DOWN)) <= before:
+            if time.monotonic() >= end_s:
+                return 0
+            time.sleep(0.002)
+        return checkpoint
+
     def end_writes(self, restart: Callable[[], object], *, is_planned: bool) -> bool:
         """Stop a primary. Return False if it was none, or has crashed."""
         senders: Rows = []
         # A shutdown waits until each logical consumer has confirmed everything, or until it is killed.
         with contextlib.suppress(RaftctlError):
             if is_planned:
-                senders = self.query("select active_pid from pg_replication_slots where database > ''", 2.0)
+                senders = self.query(_CONSUMERS, 2.0)
         arguments = self.data, self.cluster.bin, *(PLANNED_MS if is_planned else UNPLANNED_MS)
-        pids = (pid for (pid,) in senders if pid)
+        pids = (pid for (pid,) in senders)
         line = ""
         for line in programs.read_lines("/bin/sh", "-c", self._demote_script, "raftctl", *arguments, *pids):
             if line == "restart":
@@ -326,13 +365,18 @@ class PgServer:
 
     def demote(self, restart: Callable[[], object], *, is_planned: bool) -> str:
         """Return the final position, or "" if there is none."""
-        if not self.end_writes(restart, is_planned=is_planned) or not self.has_data:
-            return ""
-        control = self.read_control()
-        if control.get("Database cluster state") == "shut down":
+        checkpoint = self._stop_quickly(restart) if is_planned else None
+        if not checkpoint:
+            has_stopped = self.end_writes(restart, is_planned=is_planned) or checkpoint is not None
+            if not (has_stopped and self.has_data):
+                return ""
+            control = self.read_control()
+            if control.get("Database cluster state") == "shut down":
+                checkpoint = rules.parse_lsn(control["Latest checkpoint location"])
+        if checkpoint:
             # A replica that has any of the shutdown checkpoint has every transaction.
             history = self._timelines.get(f"{self.data}/pg_wal").name(os.uname().nodename)
-            return f"replica {history} {rules.parse_lsn(control['Latest checkpoint location']) + 1}"
+            return f"replica {history} {checkpoint + 1}"
         postmaster = self.find_postmaster()
         has_restarted = postmaster and postmaster.phase != "stopping"
         state = self.await_state(TIMEOUT_S if is_planned else 0) if has_restarted else None

@@ -57,7 +57,7 @@ class PgWaits:
         self._judged = ("", SyncMode.UNSUPPORTED, False)  # when the files were loaded, and what they mean
 
     def read(self) -> SyncState:
-        rows = self._server.query(_STATE)
+        rows = self._server.query(_STATE, is_frequent=True)
         loaded, setting = rows[0][:2]
         if loaded != self._judged[0]:
             entries = self._server.query(_FILES)

@@ -258,7 +258,7 @@ MUTANTS = (
     Mutant(
         "postgres_acknowledges_unflushed_wal",
         "postgres/waiting.py",
-        "rows = self._server.query(_STATE)",
+        "rows = self._server.query(_STATE, is_frequent=True)",
         'rows = self._server.query(_STATE.replace("flush_lsn", "write_lsn"))',
         _SYNC,
     ),

@@ -380,6 +380,7 @@ class PgHost:
             "kill_at": kill_at,
             "stream_s": stream_s,
             "effect_s": effect_s,
+            "quick_s": variables.get("quick_s", 1),
             "free_bytes": free_bytes,
         }
 

@@ -81,6 +81,7 @@ def limit_disk(directory, free_bytes):
 
 def start_agent(request):
     waiting._EFFECT_S = request["effect_s"]
+    server._QUICK_STOP_S = request["quick_s"]
     os.environ.update(request["environment"])
     cluster = PgCluster(*request["cluster"])
     agent = main.PostgresAgent(PgServer(cluster), UnitControl(cluster.unit, request["lock"]))

@@ -59,6 +59,16 @@ def test_p10_data_that_was_never_promoted_is_not_empty(site):
     assert a.await_position().history == PgTimeline().name(os.uname().nodename)
 
 
+@pytest.mark.parametrize(
+    "options", [{"quick_s": NEVER_S, "kill_at": 2}, {"quick_s": 0}], ids=["without a process", "slow"]
+)
+def test_p10_a_planned_demotion_ends_just_past_its_last_checkpoint(a, options):
+    a.insert("last")
+    final = Position.parse(a.run("demote", planned=1, **options).line)
+    assert a.await_position().role == "replica"
+    assert a.sql("select checkpoint_lsn + 1 - '0/0' from pg_control_checkpoint()") == [str(final.offset)]
+
+
 def test_p10_demoting_a_replica_changes_nothing(a, b):
     pid = b.unit.process.pid
     assert b.run("demote").line == ""
