@@ -19,6 +19,7 @@ from raftctl.util.fs import file_version
 from raftctl.util.quantities import SECOND
 
 POLL_NS = 2 * SECOND
+_CALM_POLL_NS = 10 * SECOND  # while there is no problem that could clear
 # systemd recreates this directory in each daemon-reload; see systemd.generator(7).
 GENERATED_UNITS = "/run/systemd/generator"
 # The age at which a result is renewed. A problem must clear soon, even if its remedy changes none of them.
@@ -79,4 +80,4 @@ class HazardWatch:
             if report != self._report:
                 self._report = report
                 self._send(report)
-        self._loop.after(POLL_NS, self._poll)
+        self._loop.after(_CALM_POLL_NS if self._report == ipc.HazardReport() else POLL_NS, self._poll)

@@ -179,6 +179,7 @@ class Host:
         self._context.config = node
         for part in (self.fence, self.resources, self.check, self._monitors, self.alert, self._scripts):
             part.reload()
+        self._dropins.reload()
         self.fence_tester.reload()
         self.placement.reload()
         self._files.reload()

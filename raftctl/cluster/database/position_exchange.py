@@ -7,6 +7,7 @@ their supervisors run `position`, and name the question once they have the resul
 
 from __future__ import annotations
 
+import functools
 from typing import Annotated, NamedTuple, Optional
 
 from raftctl.cluster.hello import POSITION
@@ -17,6 +18,7 @@ from raftctl.failover.database.rules import DatabaseReport, UnfitReason
 from raftctl.failover.database.sync_state import SyncState
 from raftctl.raft.messages import Instance, sanitize_text
 from raftctl.util.instants import LONG_AGO, Instant
+from raftctl.util.limits import MEMBER_LIMIT
 from raftctl.util.quantities import SECOND
 
 # A node advances at least every 1.25 s, so this outlasts one lost frame.
@@ -65,6 +67,12 @@ def _clean(report: DatabaseReport) -> DatabaseReport:
     )
 
 
+@functools.lru_cache(MEMBER_LIMIT)  # an idle server repeats its frame
+def _decode(body: bytes) -> PositionFrame:
+    frame = decode_record(PositionFrame, body, lenient=True)
+    return frame._replace(report=_clean(frame.report), question=frame.question[:_TEXT_LIMIT])
+
+
 class PositionExchange:
     """Call only within a tick. `report` is this host's latest, and `heard` has the peers' recent frames."""
 
@@ -105,9 +113,7 @@ class PositionExchange:
 
     def receive(self, now: Instant, instance: Instance, body: bytes) -> PositionFrame:
         """Handle a POSITION frame of a member; raise `ProtocolError` if it is malformed."""
-        frame = decode_record(PositionFrame, body, lenient=True)
-        frame = frame._replace(report=_clean(frame.report), question=frame.question[:_TEXT_LIMIT])
-        self.heard[instance] = frame
+        frame = self.heard[instance] = _decode(body)
         self._heard_until[instance] = now.plus(_HEARD_NS)
         if frame.question not in ("", self._asked[0]):
             self._asked = frame.question, self.begin_poll(now)

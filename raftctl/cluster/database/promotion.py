@@ -116,13 +116,15 @@ class Promotions:
         has_committed = not store.is_pending and store.committed.change != store.current.change
         return self.has_database and (store.is_outdated or has_committed)
 
-    def receive(self, now: Instant, instance: Instance, body: bytes) -> None:
-        """Handle a POSITION frame; may raise `ProtocolError`."""
+    def receive(self, now: Instant, instance: Instance, body: bytes) -> bool:
+        """Handle a POSITION frame, and return whether it has changed anything. May raise `ProtocolError`."""
+        before = self.exchange.heard.get(instance), self.exchange.poll
         if self._core.configuration.find(instance):
             frame = self.exchange.receive(now, instance, body)
             record = self.fitness.context.record
             if instance == record.instance and frame.stopped >= record.index:
                 self.check.on_stopped(now, record.index)
+        return before != (self.exchange.heard.get(instance), self.exchange.poll)
 
     def advance(self, now: Instant, context: PromotionContext) -> Instant | None:
         """Judge the local database, and keep the stored record current. Return when to call again."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from support.in_memory.database_servers import TAKEOVER_MS, Site, cut_link_at_demotion, running, stale_site
 
+from raftctl.cluster.hello import POSITION
+from raftctl.cluster.records import encode_record
 from raftctl.failover.database.rules import EMPTY, UNKNOWN, AgentKind, DatabaseRole, UnfitReason
 from raftctl.util.refusals import RefusalReason
 
@@ -206,3 +208,15 @@ def test_p10_only_a_built_in_replica_of_a_primary_that_serves_is_rebuilt():
     site.run(3000)
     assert "no primary" in ask(h2.node).describe()
     assert h2.node.published.replication.view.rebuild == 1
+
+
+def test_only_a_frame_with_news_makes_the_leader_reconcile():
+    site = running()
+    node = site.leader.replica
+    ((sender, frame),) = node.promotions.exchange.heard.items()
+    hello = site.servers[1].node.hello()
+    assert hello.instance == sender
+    for body, is_news in (frame, False), (frame._replace(lag_ms=12345), True):
+        site.leader.tick()
+        node.receive(site.world.instant, hello, POSITION, encode_record(body))
+        assert node._must_reconcile is is_news
