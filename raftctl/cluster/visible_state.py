@@ -104,6 +104,7 @@ class NodeStatus(NamedTuple):
     is_last_host: bool = False  # as in `ClusterView`
     cut_off: Cause | None = None  # as in `ClusterView`
     is_drained: bool = False  # as in `ClusterView`
+    is_handed_over: bool = False  # as in `ClusterView`
     asked: tuple[str, ...] = ()  # as in `ClusterView`
     peer_duplicates: tuple[PeerDuplicates, ...] = ()
     replication: ReplicationStatus | None = None  # None unless the cluster has a replicated database
@@ -157,6 +158,7 @@ class NodeStatus(NamedTuple):
             is_last_host=self.is_last_host,
             cut_off=self.cut_off,
             is_drained=self.is_drained,
+            is_handed_over=self.is_handed_over,
             asked=self.asked,
             peers=self.peer_duplicates,
         )

@@ -361,6 +361,7 @@ class ClusterView(NamedTuple):
     `asked`: the latest `Duplicates.wanted`. `is_last_host`: this leader has nowhere to move the resources
     (P5.7). `cut_off`: this host has lost a VIP's network, which another server has (P5.8). `is_drained`: an
     operator has drained this host. `promise_ns`: the latest record's promise for `term`, or 0 (P6.20).
+    `is_handed_over`: the leader of the previous term has closed its own record, and this node leads.
     """
 
     role: Role = Role.UNKNOWN
@@ -387,6 +388,7 @@ class ClusterView(NamedTuple):
     cut_off: Optional[Cause] = None
     is_drained: bool = False
     promise_ns: int = 0
+    is_handed_over: bool = False
 
     @property
     def is_served_elsewhere(self) -> bool:

@@ -31,6 +31,9 @@ class Driver(abc.ABC):
     def start(self, call: Call) -> None:
         """Start the resource. A new process group (`Spawned`) or a disk (`DisksFound`) awaits `proceed`."""
 
+    def prepare(self) -> None:
+        """Find out what a start would need to know, because this node may be about to lead."""
+
     def proceed(self, call: Call) -> None:
         """Let the start continue. The journal has `call.groups`, and the lease has just been checked."""
 
@@ -61,6 +64,9 @@ class Driver(abc.ABC):
 
     def on_unanswered(self, vips: Sequence[VirtualAddress]) -> None:
         """Note that no host has answered the probes for `vips` before a takeover."""
+
+    def on_handover(self, term: int) -> None:
+        """Note that this node leads `term` right after a leader that has verified its own stop."""
 
     def on_emergency(self, emergency: Emergency) -> None:
         """Note that the emergency start has changed. Its resources may be observed, but not touched."""

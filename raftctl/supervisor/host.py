@@ -46,7 +46,7 @@ from raftctl.resources.vip.presence import PresenceWatch
 from raftctl.resources.vip.probe import SuccessorProbe, TakeoverProbe
 from raftctl.resources.watchdog_health import WatchdogCheck
 from raftctl.supervisor.readiness_watch import ReadinessWatch
-from raftctl.util import clock
+from raftctl.util import clock, node_states
 from raftctl.util.instants import Instant
 
 
@@ -154,6 +154,10 @@ class Host:
         self.alert.poll()
 
     def receive_state(self, message: ipc.StateChanged) -> None:
+        if message.state == node_states.CANDIDATE and self.lease.reported.state == node_states.FOLLOWER:
+            self.resources.drivers[Kind.UNIT].prepare()
+        if message.view.is_handed_over:
+            self.resources.drivers[Kind.VIP].on_handover(message.term)
         self._view = message.view
         self.lease.set_state(message)
         self.alert.poll()

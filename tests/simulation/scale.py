@@ -36,6 +36,7 @@ PATCHES: list[tuple[Any, str, Any]] = [
     (Probe, "process_type", ScriptProcess),
     (systemd_driver, "freezer", freezers.Cgroup),
     (KillRecorder, "record", lambda *arguments: None),
+    (systemd_driver.UnitDriver, "hints_type", units.Hints),
     (systemd_driver, "parse_statuses", units.parse_statuses),
 ]
 

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Callable
 from raftctl.failover.causes import Cause
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.units.status import Activity, CleanupState, UnitStatus
+from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd.guards import FlagState, StartFlag
+from raftctl.resources.systemd.hints import UnitHints
 from simulation import last_host
 from simulation.applications import DISK, UNIT
 from simulation.freezers import Cgroup
@@ -65,6 +67,27 @@ class Flag(StartFlag):
     def _enter(self, state: FlagState, unit: str) -> str:
         self._host.flag = state
         return ""
+
+
+class Hints(UnitHints):
+    """Replaces the files from which the driver guesses whether to ask systemd."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._host = context.loop.supervisor.host
+
+    def has_link(self, unit: str) -> bool:
+        found = self._host.find_unit(unit)
+        return bool(found) and found.status.active not in (Activity.INACTIVE, Activity.FAILED)
+
+    def is_running(self, pid: int) -> bool:
+        return True  # a simulated unit is down as soon as its main process has exited
+
+    def stamp(self) -> object:
+        """Another shape and a broken unit file each take a daemon-reload."""
+        return [
+            (self.has_link(name), unit.status.invocation, unit.shape, unit.is_unloadable)
+            for name, unit in self._host.units.items()
+        ]
 
 
 def parse_statuses(names: Sequence[str], lines: Sequence[UnitStatus]) -> dict[str, UnitStatus]:

@@ -129,6 +129,7 @@ class LeaderRole:
         # Whether this LEADER's resources have started, or it has none.
         self.has_started = False
         self.is_last_host = False  # as in `ClusterView`
+        self._inherited = 0, NO_RECORD  # the last term that this node led, and the record at its start
         self.wait: Wait | None = None
         self.index = 0
         self.has_resigned = False
@@ -402,6 +403,12 @@ class LeaderRole:
         is_current = self._core.role == LEADER and self._is_current
         return self._record.index if is_current and self._takeover.is_undisputed(self._record) else 0
 
+    @property
+    def is_handed_over(self) -> bool:
+        """See `ClusterView`. Nobody but its own host has led since that record was opened."""
+        term, record = self._inherited
+        return record.done and not record.stop_failures and record.term + 1 == term == self._core.term
+
     def _find_unheard(self) -> Instance:
         """Before the first record, return a voter that may lead and has not acknowledged this leader."""
         core = self._core
@@ -551,6 +558,8 @@ class LeaderRole:
 
         `stops`: this node is shutting down. `yield_reason`: why it must not take over, or "".
         """
+        if self._core.role == LEADER and self._is_current and self._inherited[0] != self._core.term:
+            self._inherited = self._core.term, self._record
         if self._confirmations.queue:
             self._check_confirmations(now)
         self._advance_follower_runs(now)

@@ -120,6 +120,8 @@ class UnitStatus(NamedTuple):
     """Restart= is set, so systemd may restart the unit by itself."""
     is_persistent: bool = False
     """This timer has Persistent=true."""
+    was_tried: bool = False
+    """systemd has tested the unit's conditions. Some versions count a skipped start against the limit."""
 
     @property
     def parts(self) -> tuple[str, ...]:
@@ -149,6 +151,17 @@ class UnitStatus(NamedTuple):
     def has_orphans(self) -> bool:
         """True if the unit has stopped, but some of its processes have not."""
         return self.is_down and self.has_processes
+
+    @property
+    def is_settled(self) -> bool:
+        """True if the unit is up or down for good, with nothing left over or to be repaired."""
+        is_at_rest = not self.has_job if self.is_active else self.is_down and not self.has_processes
+        return is_at_rest and self.load == "loaded"
+
+    @property
+    def is_pristine(self) -> bool:
+        """True if systemd remembers no start, failure or restart that `reset-failed` could clear."""
+        return self.active is Activity.INACTIVE and not (self.was_tried or self.start_began_ns)
 
     @property
     def starts_at_boot(self) -> bool:
@@ -383,6 +396,10 @@ def _duration_ns(since_ns: dict[str, int], name: str, now_ns: int, *, holds: boo
         since_ns.pop(name, None)
         return 0
     return now_ns - since_ns.setdefault(name, now_ns)
+
+
+def is_service(unit: str) -> bool:
+    return unit.endswith(".service")
 
 
 def is_mount(unit: str) -> bool:

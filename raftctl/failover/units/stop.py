@@ -17,6 +17,7 @@ from raftctl.failover.units.status import (
     group_of,
     hangs_after_crash,
     is_mount,
+    is_service,
     result_text,
 )
 from raftctl.util.quantities import SECOND
@@ -244,6 +245,13 @@ class UnitStop:
     @property
     def is_forced(self) -> bool:
         return self._state in (StopState.KILLING, StopState.OVERDUE)
+
+    @property
+    def follows_crash(self) -> bool:
+        """True if the last poll found the services down after a failure, so that another may end the stop."""
+        known = self._known
+        is_over = all(is_service(name) and status.is_down for name, status in known.items())
+        return is_over and not self.is_forced and any(map(failed_while_stopping, known.values()))
 
     def first_step(self) -> StopStep:
         """Return what to do without knowing any status. An inactive unit may have a start job to cancel."""

@@ -2,6 +2,7 @@
 
 - `driver`, `systemctl`: starting, stopping and querying units
 - `exits`, `kills`: noticing at once that a unit's process has exited, and that it was killed
+- `hints`: whether a query could find anything new
 - `disks`: whether the disk of a mount unit is still mounted
 - `freezer`: freezing a unit that is still stopping at its deadline (P6.4)
 - `keeper`, `keeper_file`, `keeper_renewal`: stopping the units if raftctl cannot (P6.4)

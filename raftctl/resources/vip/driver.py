@@ -57,6 +57,7 @@ class VipDriver(Driver):
         self._is_retired = False  # the process has been killed on purpose
         self._sync_timer = Timer()
         self._probed_until_ns: dict[VirtualAddress, int] = {}
+        self._handover_term: int | None = None
         # The addresses and devices that were held here at a reload, and have been configured ever since. A
         # new label or prefix adds such a VIP again, but must not give it up to another host that answers.
         self._established: set[tuple[str, str | None]] = set()
@@ -68,6 +69,9 @@ class VipDriver(Driver):
         address = self._address(call)
         resource = call.resource
         address.is_new = call.is_addition and (resource.name, resource.device) not in self._established
+        # That the previous leader has removed it is better evidence than a probe (P6.8).
+        if call.op is Op.START and call.term == self._handover_term and not call.is_addition:
+            self._probed_until_ns[address.wanted] = self._context.loop.now() + TAKEOVER_PROBES_VALID_NS
         address.begin(call)
 
     def stop(self, call: Call) -> None:
@@ -89,6 +93,9 @@ class VipDriver(Driver):
 
     def on_unanswered(self, vips: Sequence[VirtualAddress]) -> None:
         self._probed_until_ns = dict.fromkeys(vips, self._context.loop.now() + TAKEOVER_PROBES_VALID_NS)
+
+    def on_handover(self, term: int) -> None:
+        self._handover_term = term
 
     def on_presence(self, absent: Container[str]) -> None:
         for resource, address in self._addresses.items():
@@ -201,7 +208,7 @@ class _Address:
         self._context = context
         self._loop = context.loop
         self._post = post
-        self._wanted = wanted
+        self.wanted = wanted
         self._numbers = numbers
         self._on_change = on_change
         self._on_hang = on_hang
@@ -226,7 +233,7 @@ class _Address:
 
     @property
     def status(self) -> ipc.VipStatus:
-        return ipc.VipStatus(self._wanted.address, self._since, self._problem, self._also_at)
+        return ipc.VipStatus(self.wanted.address, self._since, self._problem, self._also_at)
 
     @property
     def term(self) -> int:
@@ -262,7 +269,7 @@ class _Address:
         """Start a job for the latest call, if any. The previous job must have ended, or its process."""
         if self._call:
             goal = _GOALS[self._call.op]
-            self._set_job(ipc.VipJob(next(self._numbers), self._wanted, goal, is_new=self.is_new))
+            self._set_job(ipc.VipJob(next(self._numbers), self.wanted, goal, is_new=self.is_new))
             self._set_deadline(self._call)
 
     def _set_job(self, job: ipc.VipJob | None) -> None:
@@ -288,7 +295,7 @@ class _Address:
             return
         self._absences += 1
         if self._absences == _HUNG_AFTER_ABSENCES:
-            self._context.log.warning("the VIP process is not renewing %s; killing it", self._wanted.address)
+            self._context.log.warning("the VIP process is not renewing %s; killing it", self.wanted.address)
             self._on_hang()
         if self._absences >= _HUNG_AFTER_ABSENCES:
             self._expect_address()
@@ -365,7 +372,7 @@ class _Address:
     def _fail(self) -> None:
         if self._call:
             detail = self._problem or "the VIP process is not responding"
-            name = self._wanted.address
+            name = self.wanted.address
             self._post(Fault(Cause(Reason.RESOURCE_FAILED, name, detail), name))
 
     def _removed(self, call: Call) -> None:
@@ -394,5 +401,5 @@ class _Address:
     def _problems(self) -> list[str]:
         problems = [self._problem] if self._problem else []
         if self._also_at:
-            problems.append(f"{self._wanted} is also in use on another host (MAC address {self._also_at})")
+            problems.append(f"{self.wanted} is also in use on another host (MAC address {self._also_at})")
         return problems

@@ -55,6 +55,7 @@ from raftctl.resources.vip.netlink import (
 from raftctl.util import clock
 from raftctl.util.event_loop import READ, Loop, Timer
 from raftctl.util.fork import fork
+from raftctl.util.listening import may_have_connections
 
 # Unless it is busy, systemd kills a service's remaining processes within a few ms of the main one's death.
 KILLED_WITHIN_S = 0.1
@@ -243,7 +244,7 @@ class _Renewal:
             for number, state in self._unsent.items()
             if not ipc.send_message(self._socket, state)
         }
-        return max(0, actions.wait_ns - clock.now().since(now))
+        return 0 if actions.reset else max(0, actions.wait_ns - clock.now().since(now))
 
     def _read_events(self) -> None:
         """Announce a VIP again if it has disappeared, or its interface has a new carrier or MAC address."""
@@ -394,6 +395,9 @@ class _Renewal:
         try:
             for placed in addresses:
                 self._kernel.stop_receiving(placed)
+            if not may_have_connections(each.address for each in addresses):
+                self._schedule.on_reset(numbers, clock.now())
+                return
             pid = connections.start_reset([each.address for each in addresses], RESET_LIMIT_NS)
         except OSError as error:
             # This is a courtesy to clients, and its failure must not delay the removal.

@@ -54,6 +54,27 @@ MUTANTS = (
         ("unit resources/systemd/keeper",),
     ),
     Mutant(
+        "keeper_sleeps_past_the_lease",
+        "resources/systemd/keeper.sh",
+        "calm_until=$(($2 < $3 ? $2 : $3))",
+        "calm_until=$3",
+        ("unit resources/systemd/keeper",),
+    ),
+    Mutant(
+        "poll_ignores_an_exited_main_process",
+        "resources/systemd/hints.py",
+        "and (not status.main_pid or self.is_running(status.main_pid))",
+        "",
+        ("unit resources/systemd/exits",),
+    ),
+    Mutant(
+        "any_closed_record_replaces_the_probes",
+        "cluster/leadership/role.py",
+        "self._is_current and self._inherited[0] != self._core.term:",
+        "self._is_current:",
+        ("unit cluster/leadership/switchover",),
+    ),
+    Mutant(
         "unit_is_left_frozen",
         "resources/systemd/driver.py",
         "if not stop.is_forced and any(map(freezer.find_frozen, cgroups)):",

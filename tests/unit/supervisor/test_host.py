@@ -66,6 +66,18 @@ def require_follower(world):
 # --- starting
 
 
+def test_the_drivers_hear_once_of_a_candidacy_and_of_a_handover(make):
+    world = make()
+    calls = []
+    world.host.resources.drivers[Kind.UNIT].prepare = lambda: calls.append("prepare")
+    world.host.resources.drivers[Kind.VIP].on_handover = calls.append
+    world.state("FOLLOWER", 1, OTHER)
+    world.state("CANDIDATE", 2, None)
+    assert calls == ["prepare"]
+    world.state("CANDIDATE", 2, OWN, is_handed_over=True)
+    assert calls == ["prepare", 2]
+
+
 def test_p6_the_leader_hook_runs_only_after_the_journal_names_its_process_group(make):
     world = make()
     world.slow_writes = []

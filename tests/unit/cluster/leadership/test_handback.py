@@ -62,3 +62,12 @@ def test_the_leadership_returns_to_the_records_host_until_the_leader_has_propose
         assert leadership._takeover.decide(at(0), RECORD, LeaderView(3, at(0), True)).propose
     leadership.hand_back(at(0), sender, encode_notice(Notice.STOPPING, index))
     assert switchovers.is_busy is is_granted
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"), [({}, True), ({"term": 1}, False), ({"stop_failures": 1}, False)]
+)
+def test_p6_only_a_clean_stop_in_the_previous_term_is_a_handover(changes, expected):
+    leadership, _ = node("n2")
+    leadership._inherited = 3, RECORD._replace(done=True, **changes)
+    assert leadership.is_handed_over is expected

@@ -9,7 +9,9 @@ from support.samples.reports import CRASH, LIMIT, RUNNING, STOPPED
 
 from raftctl.cluster.store.requests import NodeResponse, RequestKind
 from raftctl.failover.model import Eligibility, State
-from raftctl.raft.inputs import LEADER
+from raftctl.kv.takeover_record import encode_done
+from raftctl.raft.inputs import LEADER, Proposed
+from raftctl.raft.messages import TAKEOVER
 from raftctl.util.refusals import RefusalReason
 
 ELECTION_MAX_MS = TIMING.election_max // MS
@@ -476,3 +478,26 @@ def test_rerun_on_a_drained_leader_is_refused_immediately(three):
         three.world.run(50)
     token = three.submit(RequestKind.RERUN)
     assert three.leader.replies[token].refusal.reason is RefusalReason.LEADER_INELIGIBLE
+
+
+def test_p6_a_switchover_is_a_handover_for_the_successor_alone(three):
+    index = three.start_resources()
+    three.submit()
+    three.report(three.leader, STOPPED, 0, index)
+    three.world.run(200)
+    (successor,) = three.world.leaders()
+    assert [node for node in three.world.nodes.values() if node.published.is_handed_over] == [successor]
+
+
+def test_p6_a_record_that_its_host_has_not_closed_is_no_handover(three):
+    index = three.start_resources()
+    three.leader.kill()
+    while not any(node.replica.core.role == LEADER for node in three.others):
+        three.world.run(10)
+    three.world.run(50)
+    (successor,) = (node for node in three.others if node.replica.core.role == LEADER)
+    successor.replica.core.step(three.world.instant, Proposed(0, TAKEOVER, encode_done(index)))
+    for _ in range(100):
+        three.world.run(1)
+        assert not successor.published.is_handed_over
+    assert successor.store.takeover.index > index

@@ -441,6 +441,15 @@ def test_p6_only_recent_probes_for_the_same_address_count(make, monkeypatch, val
     assert dict(zip(world.addresses, world.trace)) == {OLD: first, NEW: "set"}
 
 
+@pytest.mark.parametrize("term, expected", [(5, "set-at-once"), (4, "set")])
+def test_p6_only_a_handover_in_this_term_replaces_the_probes(make, monkeypatch, term, expected):
+    monkeypatch.setattr(vip_driver, "TAKEOVER_PROBES_VALID_NS", 60 * SECOND)
+    world = make()
+    world.manager.drivers[Kind.VIP].on_handover(term)
+    world.run_as_leader()
+    assert world.trace == [expected]
+
+
 def test_p6_the_next_supervisor_adopts_the_vip_after_the_pause(make):
     world = make(journal=paused_journal(make()))
     world.lead(term=8)
