@@ -181,7 +181,12 @@ def test_vips_are_removed_on_request(network, wanted):
         assert not can_bind(wanted)
 
 
-def test_other_addresses_come_go_and_fail_without_disturbing_a_vip(network, tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_clients", [False, True])
+def test_other_addresses_come_go_and_fail_without_disturbing_a_vip(
+    network, tmp_path, monkeypatch, has_clients
+):
+    if has_clients:
+        monkeypatch.setattr(vip_process, "may_have_connections", lambda addresses: True)
     (tmp_path / "ss").write_text(f"#!/bin/sh\nexec sleep {LIMIT_S}\n")
     (tmp_path / "ss").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
@@ -194,7 +199,7 @@ def test_other_addresses_come_go_and_fail_without_disturbing_a_vip(network, tmp_
             assert process.receive()[:2] == (3, VipOutcome.HELD)
             process.send(VipGoal.REMOVE, 3, IPV6)
             state = process.receive()
-            assert state[:2] == (3, VipOutcome.REMOVED) and "timed out" in state.problem
+            assert state[:2] == (3, VipOutcome.REMOVED) and ("timed out" in state.problem) is has_clients
             removed = [each.placed.address for each in events.read() if isinstance(each, AddressRemoved)]
         assert IPV6.address in removed and IPV4.address not in removed
         process.lease(0)
