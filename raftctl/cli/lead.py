@@ -61,10 +61,7 @@ def run(options: argparse.Namespace) -> int:
         raise UsageError("CMD is empty; check for an unset variable")
     client.preload()  # a reconnect locates the daemon again
     found = client.locate_daemon(options)
-    delay = found.takeover_delay
-    with error_prefix(f'{found.path}: "takeover delay": '):
-        delay_ns = TAKEOVER_DELAY_NS if delay is None else quantities.parse_duration(delay)
-    grace_ns = min(GRACE_NS, kill_after_ns(delay_ns))
+    grace_ns = _find_grace_ns(found)
 
     def serve(channel: socket.socket) -> int:
         try:
@@ -91,6 +88,13 @@ def run(options: argparse.Namespace) -> int:
             output.report(f"the helper process {helper.pid} was killed; {result}")
     helper.close()
     return OWN_FAILURE if status is None else status
+
+
+def _find_grace_ns(found: locate.Location) -> int:
+    delay = found.takeover_delay
+    with error_prefix(f'{found.path}: "takeover delay": '):
+        delay_ns = TAKEOVER_DELAY_NS if delay is None else quantities.parse_duration(delay)
+    return min(GRACE_NS, kill_after_ns(delay_ns))
 
 
 class LeadClient:
@@ -296,6 +300,8 @@ class LeadClient:
             self._timeout.cancel()
             self._wait_notice.cancel()
             self._command.release(hook_environment(os.environ, message.hook_input))
+            with contextlib.suppress(UsageError):  # only a running node reveals the delay in a private file
+                self._grace_ns = self._grace_ns or _find_grace_ns(client.locate_daemon(self._options))
 
     def _receive_finished(self, message: ipc.LeadFinished) -> None:
         """Handle the end of CMD."""

@@ -16,7 +16,8 @@ from raftctl import actions
 from raftctl.actions import ApiAction, Empty, ReplyT, RequestT
 from raftctl.client.transport import GRACE_S, CommandClient, ConnectFailure, DaemonUnreachable, Endpoint
 from raftctl.config import locate, running
-from raftctl.config.installed_unit import data_dirs_of, read_units, start_hint
+from raftctl.config.installed_unit import data_dirs_of, find_unit, read_units, start_hint
+from raftctl.config.json_file import Unreadable
 from raftctl.config.locate import Location
 from raftctl.net import unix_socket
 from raftctl.net.protocol import CommandError
@@ -257,7 +258,14 @@ def _locate(config: str | None, choice: str | None) -> Location:
     if found is None:
         from raftctl.config.loader import locate_node  # slow to import, and rarely needed
 
-        found = locate_node(config, os.environ, choice)
+        try:
+            found = locate_node(config, os.environ, choice)
+        except Unreadable:
+            # The file is private and its node is down, but the unit says where that will listen.
+            path = os.path.abspath(locate.config_name(config, os.environ))
+            if len(data_dirs := data_dirs_of(find_unit(path)[1])) != 1:
+                raise
+            return Location(path, {"takeoverdelay": 0}, data_dirs)  # unknown, and 0 is the safe side
     return found if any(map(os.path.lexists, found.sockets)) else _previous_location(found)
 
 

@@ -201,16 +201,14 @@ def keys_of(node: NodeConfig) -> dict[str, Any]:
     }
 
 
-def locate(
-    path: str | None, environ: Mapping[str, str], choice: str | None = None, written: Written | None = None
-) -> Location | None:
+def locate(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> Location | None:
     """Return the `Location` of the node `choice` (as given to --node); None selects the file's only node.
 
     Returns None if the keys that are read here are invalid or do not suffice; use `loader.locate_node` then.
-    Raises `UsageError` if the file cannot be read. `written` is its object, if the caller has read it.
+    Raises `UsageError` if the file cannot be read.
     """
     chosen = config_path(path, environ)
-    written = written or read_object(chosen)
+    written = read_object(chosen)
     try:
         nodes = [keys for keys in _nodes(written) if choice is None or _matches(keys, choice)]
         if len(nodes) == 1:
@@ -220,10 +218,10 @@ def locate(
     return None
 
 
-def choices(path: str | None, environ: Mapping[str, str], written: Written | None = None) -> list[str | None]:
+def choices(path: str | None, environ: Mapping[str, str]) -> list[str | None]:
     """Return the `choice` argument of `locate` for each node of the file; [None] if it has only one."""
     try:
-        nodes = _nodes(written or read_object(config_path(path, environ)))
+        nodes = _nodes(read_object(config_path(path, environ)))
         addresses = [_complete_address(keys["address"]) for keys in nodes]
         return [*addresses] if len(nodes) > 1 and all(map(_port_of, addresses)) else [None]
     except (UsageError, AttributeError, KeyError, TypeError, ValueError):

@@ -31,23 +31,18 @@ def index_directory(environ: Mapping[str, str]) -> str | None:
     return locate.SYSTEM_RUNTIME if os.geteuid() == 0 else locate.data_parent(environ, as_root=False)
 
 
-def find(
-    path: str | None,
-    environ: Mapping[str, str],
-    choice: str | None = None,
-    keys: locate.Written | None = None,
-) -> Location | None:
+def find(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> Location | None:
     """Like `locate.locate`, but a node that was started from the file takes precedence over its contents."""
     config = os.path.abspath(locate.config_name(path, environ))
     try:
-        written = locate.locate(path, environ, choice, keys)
+        written = locate.locate(path, environ, choice)
     except UsageError:
         written = None  # unless a node is running, `loader` reports it
     for data_dir in written.data_dirs if written else ():
         node = _read_node(config, data_dir)
         if node and node.matches(choice):
             return node
-    if choice is None and len(locate.choices(path, environ, keys)) > 1:
+    if choice is None and len(locate.choices(path, environ)) > 1:
         return None
     nodes = [node for node in _search(config, environ) if node.matches(choice)]
     return nodes[0] if len(nodes) == 1 else written

@@ -16,8 +16,10 @@ import time
 import pytest
 from support.paths import TOP
 
+from raftctl.cli.install.unit_file import render
 from raftctl.cli.lead import require_pidfds
 from raftctl.cli.main import main
+from raftctl.config.loader import load
 from raftctl.failover.notify.events import Facts
 from raftctl.net import unix_socket
 from raftctl.resources.environment import hook_input
@@ -136,6 +138,42 @@ def start_cmd(sock):
     document = hook_input("lead", "tcp://127.0.0.1:8089", "/n.json", facts)
     send(sock, "lead_go", hookInput=codec.encode(document))
     return pidfd
+
+
+# The file stays unreadable, even to root, until the test reveals its keys as a node's record would.
+WITH_PRIVATE_FILE = """
+import os, sys
+sys.path.insert(0, sys.argv[1])
+from raftctl.cli.main import main
+from raftctl.config import json_file, locate
+def open_if_revealed(path, flags):
+    if not os.path.exists("revealed"):
+        raise PermissionError(13, "Permission denied")
+    return os.open(path, flags)
+json_file._open = open_if_revealed
+locate.SYSTEM_UNITS = os.getcwd()
+sys.exit(main(["-c", "n.json", "lead", "--restart", "--", "sh", "-c", sys.argv[2]]))
+"""
+
+
+@pytest.mark.slow
+def test_a_user_who_may_not_read_the_file_can_start_before_the_node(tmp_path):
+    write_config(tmp_path, ".")
+    unit = render(load(str(tmp_path / "n.json"), environ={}), None, ["/bin/sh"])
+    (tmp_path / unit.file_name).write_text(unit.text)
+    script = "trap 'sleep 0.2; echo saved; exit' TERM; echo runs; while :; do sleep 0.05; done"
+    argv = [sys.executable, "-c", WITH_PRIVATE_FILE, TOP, script]
+    with supervisor(tmp_path) as accept:
+        command = subprocess.Popen(argv, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+        try:
+            with accept() as sock:
+                (tmp_path / "revealed").touch()
+                os.close(start_cmd(sock))
+                assert command.stdout.readline() == "runs\n"
+            accept().close()
+        finally:
+            command.terminate()
+        assert command.communicate(timeout=20)[0] == "saved\n"
 
 
 # --- a supervisor that exits during a pause

@@ -13,11 +13,13 @@ import pytest
 
 import raftctl
 from raftctl import client
+from raftctl.cli import state
 from raftctl.cli.install.unit_file import render
 from raftctl.cli.main import main
-from raftctl.config import locate, running
+from raftctl.config import json_file, locate, running
 from raftctl.config.loader import load
 from raftctl.util.errors import UsageError
+from raftctl.util.exit_status import UNREACHABLE, USAGE
 
 OURS = {"address": "tcp://localhost:18089", "dataDir": "ours"}
 # A process does not see its own locks.
@@ -110,6 +112,26 @@ def test_record_that_another_user_put_behind_a_link_is_ignored(start, tmp_path):
     os.chown(tmp_path / "ours" / "command.json", 65534, -1)
     path.write_text("{")
     assert running.find(str(path), os.environ) is None
+
+
+def deny(*_):
+    raise PermissionError(13, "Permission denied")
+
+
+@pytest.mark.slow
+def test_a_private_file_changes_neither_the_speed_nor_the_exit_status_of_state(start, tmp_path, monkeypatch):
+    path, process = start(OURS)
+    unit = render(load(str(path), environ={}), None, ["/bin/sh"])
+    monkeypatch.setattr(json_file, "_open", deny)
+    arguments = ["-c", str(path), "state", "--is", "leader"]
+    with monkeypatch.context() as patch:
+        patch.setattr(state, "_query_state", lambda sockets: "LEADER")
+        assert state.run_fast(arguments) == 0
+    process.kill()
+    process.wait()
+    assert main(arguments) == USAGE
+    (tmp_path / unit.file_name).write_text(unit.text)
+    assert main(arguments) == UNREACHABLE
 
 
 def test_missing_file_is_an_error_only_once_its_node_is_dead(start):
