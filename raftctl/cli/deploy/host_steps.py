@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import os
+import pwd
 import subprocess
 import threading
 import time
@@ -254,6 +255,10 @@ class StepRunner:
     def _write_file(self, name: str, file: SiteFile) -> None:
         path = os.path.join(ETC, name)
         user = find_user(self._staged.loaded.user or "root")
+        if name == CONFIG and not (user.pw_uid or self._staged.has_new_user):
+            # A drop-in may run the service as another user, who then owns its data.
+            with contextlib.suppress(FileNotFoundError, KeyError):
+                user = pwd.getpwuid(os.stat(self._staged.loaded.nodes[0].data_dir).st_uid)
         owner = (0, user.pw_gid if user.pw_uid else 0)
         mode = (0o750 if file.is_executable else 0o640) & (0o777 if user.pw_uid else 0o700)
         if name == self._staged.secret_name:

@@ -1,12 +1,16 @@
-"""How `deploy` reads the commands that it runs on a host."""
+"""How `deploy` reads the commands that it runs on a host, and who may read the files that it writes."""
 
+import os
+import pwd
 import sys
+from types import SimpleNamespace
 
 import pytest
 from support.paths import TOP
 
 from raftctl.cli import output
 from raftctl.cli.deploy import host_steps
+from raftctl.cli.deploy.messages import CONFIG, SiteFile
 from raftctl.util.errors import RaftctlError
 
 COMMAND = f"""
@@ -45,3 +49,17 @@ def test_the_text_of_a_program_without_topics_is_passed_on():
     said, error = run([output.BY_HAND])
     assert said[:2] == ["wrote a file", "raftctl: next, run: this"]
     assert error == said[-1] == "raftctl: it failed; twice; fix it"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+@pytest.mark.parametrize("has_new_user", [False, True])
+def test_a_service_whose_user_is_set_in_a_dropin_can_read_a_private_file(tmp_path, monkeypatch, has_new_user):
+    user = pwd.getpwnam("nobody")
+    (tmp_path / "data").mkdir()
+    os.chown(tmp_path / "data", user.pw_uid, 0)
+    monkeypatch.setattr(host_steps, "ETC", str(tmp_path))
+    loaded = SimpleNamespace(user=None, nodes=[SimpleNamespace(data_dir=str(tmp_path / "data"))])
+    staged = SimpleNamespace(loaded=loaded, secret_name="", hides_config=True, has_new_user=has_new_user)
+    host_steps.StepRunner(staged, print)._write_file(CONFIG, SiteFile(b"{}"))
+    found = (tmp_path / CONFIG).stat()
+    assert (found.st_mode & 0o777, found.st_gid) == ((0o600, 0) if has_new_user else (0o640, user.pw_gid))
