@@ -57,7 +57,7 @@ _NO_PYTHON = "Python 3.9 or newer is not installed; see: raftctl help interprete
 _SCRIPT = f"""{{
 exec 2>&1
 PATH={SERVICE_PATH}:$PATH
-echo "{_USER}$(id -un)"
+printf '%s\\n' "{_USER}$(id -un)"
 set -- -I -S -X utf8 -c 'import json; print("{_READY}", flush=True); exec(json.loads(input()))'
 for name in python3 {" ".join(f"python3.{minor}" for minor in range(99, 8, -1))}; do
     command -v $name > /dev/null && python=$(command -v $name) || continue
@@ -200,7 +200,7 @@ class AgentSession:
         why = not_none(self._channel).last_words
         if _NO_PYTHON in why:
             return UsageError(_NO_PYTHON)
-        if self._user and "sudo" in why:
+        if self._user and ("sudo" in why or "is not allowed to" in why):
             remedy = next(text for sign, text in _SUDO_REMEDIES.items() if sign in why)
             return NotAllowed(f"cannot become root ({why}); {remedy.format(user=self._user)}")
         hint = f"make sure that this works: ssh {shlex.quote(self.host)}"

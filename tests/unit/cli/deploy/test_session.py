@@ -97,6 +97,10 @@ def test_the_cause_of_a_failed_login_is_named(host, cause, ending, is_skippable)
         ("sudo: sorry, you must have a tty to run sudo", "Defaults:ann !requiretty"),
         ("sudo: 3 incorrect password attempts", "the password of ann"),
         ("ann is not in the sudoers file.", "any command with sudo"),
+        (
+            "Sorry, user ann is not allowed to execute /usr/bin/python3 as root on h1.",
+            "any command with sudo",
+        ),
         (None, "install sudo"),
     ],
 )
@@ -108,3 +112,10 @@ def test_each_refusal_by_sudo_has_its_remedy(host, refusal, remedy):
         )
     with pytest.raises(NotAllowed, match=remedy):
         log_in()
+
+
+def test_a_backslash_in_the_name_of_a_domain_user_is_no_escape(host, monkeypatch):
+    monkeypatch.setattr(session, "_LOGIN_S", 20)
+    install(host, "id", r"""[ "$1" = -u ] && echo 1000 || printf '%s\n' 'CORP\chris' """)
+    install(host, "sudo", 'shift 4; exec "$@"')
+    assert log_in() == "kept"
