@@ -313,11 +313,15 @@ class LeaderRole:
             successor = core.better_successor(now, self._reach.rivals or None)
         else:
             return None
-        is_due = self._switchover_at is None or now.reached(self._switchover_at)
-        if successor and is_due and self._is_current and not self._switchovers.is_busy:
-            self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
-            self._switchovers.request(0, successor, describe(cause), cause)
+        if successor and self._is_current and not self._switchovers.is_busy:
+            self._switch_over(now, successor, describe(cause), cause)
         return now.plus(_SUCCESSOR_POLL_NS)
+
+    def _switch_over(self, now: Instant, successor: Instance, why: str, cause: Cause | None = None) -> None:
+        """Request a switchover, unless the last request was too recent."""
+        if self._switchover_at is None or now.reached(self._switchover_at):
+            self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
+            self._switchovers.request(0, successor, why, cause)
 
     def _hand_over(self, now: Instant) -> Instant | None:
         """Before this term's record, move the leadership to a host that runs the units (P6.14, P6.16).
@@ -354,22 +358,21 @@ class LeaderRole:
             self._yield_to_newer_files(now)
             return None
         ready = [each for each in duplicates if core.why_no_transfer(now, each) is None]
-        if ready and (self._switchover_at is None or now.reached(self._switchover_at)):
-            self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
-            self._switchovers.request(0, ready[0], f"{self._name(ready[0])} already runs the services", None)
+        if ready:
+            self._switch_over(now, ready[0], f"{self._name(ready[0])} already runs the services")
         return now.plus(_SUCCESSOR_POLL_NS)
 
     def _yield_to_newer_files(self, now: Instant) -> None:
         """Undo an election that this host has won by its log, or before it knew that its files are old."""
         core = self._core
         was_chosen = core.view().released_term == core.term - 1
-        if was_chosen or self._own not in self.outdated or self._takeover.has_begun(self._record, core.term):
+        # Without resources there is no record, but programs may have seen the state LEADER.
+        has_begun = self._led_term == core.term or self._takeover.has_begun(self._record, core.term)
+        if was_chosen or has_begun or self._own not in self.outdated:
             return
         successor = core.best_successor(now)
-        is_due = self._switchover_at is None or now.reached(self._switchover_at)
-        if successor and is_due and core.report_of(successor).penalty < _PENALTIES[Eligibility.LAST_RESORT]:
-            self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
-            self._switchovers.request(0, successor, f"{self._name(successor)} has newer files", None)
+        if successor and core.report_of(successor).penalty < _PENALTIES[Eligibility.LAST_RESORT]:
+            self._switch_over(now, successor, f"{self._name(successor)} has newer files")
 
     def _may_soon_lead(self, report: Report) -> bool:
         """Return True if this host is eligible, or only has yet to finish its first checks."""

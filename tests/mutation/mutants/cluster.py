@@ -762,7 +762,7 @@ MUTANTS = (
     Mutant(
         "unhealthy_leader_never_switches_over",
         "cluster/leadership/role.py",
-        "if successor and is_due and self._is_current and not self._switchovers.is_busy:",
+        "if successor and self._is_current and not self._switchovers.is_busy:",
         "if False:",
         ("unit cluster/leadership/eligibility",),
     ),
