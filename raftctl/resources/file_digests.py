@@ -108,7 +108,8 @@ class Tree:
                 descriptor = os.open(name, _OPEN, dir_fd=directory)
             try:
                 # Otherwise a user could have root compare any file with a guess on another host.
-                if owners <= {0, os.fstat(descriptor).st_uid} or os.geteuid():
+                opened = os.fstat(descriptor)
+                if owners <= {0, opened.st_uid} or os.geteuid() or _is_public(target, opened):
                     self.targets[link] = b"file " + self._hash(descriptor, found.st_size)
                 else:
                     self.unread.append(link)
@@ -168,6 +169,14 @@ class Tree:
             digest.update(chunk)
             size -= len(chunk)
         return digest.digest()
+
+
+def _is_public(path: str, file: os.stat_result) -> bool:
+    """Return True if every user may read `file`, which is at the resolved `path`."""
+    parents = (path[: index + 1] for index, char in enumerate(path) if char == "/")
+    return bool(file.st_mode & stat.S_IROTH) and all(
+        os.lstat(each).st_mode & stat.S_IXOTH for each in parents
+    )
 
 
 def summarize(fingerprints: Mapping[str, bytes]) -> bytes:

@@ -119,10 +119,20 @@ def test_links_past_the_size_limit_count_by_name_in_the_same_order_on_all_hosts(
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs files of another user")
 def test_p8_the_link_of_another_user_reveals_only_that_users_files(etc, certificate):
     os.lchown(certificate.parent / "live/www.pem", 4242, -1)
+    certificate.parent.chmod(0o700)
     tree = Tree(str(etc), ())
     assert (tree.targets, tree.unread) == ({f"{etc}/www.pem": b"size 3"}, [f"{etc}/www.pem"])
     os.chown(certificate, 4242, -1)
     assert not Tree(str(etc), ()).unread
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs files of another user")
+def test_the_owner_of_a_link_to_a_public_file_makes_no_difference(etc):
+    (etc / "public").symlink_to("/etc/passwd")
+    before = Tree(str(etc), ())
+    os.lchown(etc / "public", 4242, -1)
+    after = Tree(str(etc), ())
+    assert (after.targets, after.unread) == (before.targets, [])
 
 
 def test_listed_path_may_be_a_file_or_a_link(etc, tmp_path):
