@@ -16,6 +16,7 @@ from raftctl.resources.database.driver import prepare_verb
 from raftctl.resources.process import resolve
 from raftctl.util import cgroups
 from raftctl.util.errors import RaftctlError
+from raftctl.util.progress import bounded_wait
 from raftctl.util.quantities import SECOND
 
 
@@ -90,14 +91,15 @@ def _find_unit(node: NodeConfig, replication: Replication) -> str:
     if not argv:
         return ""  # the rule about scripts says why
     try:
-        done = subprocess.run(
-            argv,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=script.timeout_ns / SECOND,
-            check=False,
-        )
+        with bounded_wait():
+            done = subprocess.run(
+                argv,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                timeout=script.timeout_ns / SECOND,
+                check=False,
+            )
         _, pid = parse_position(os.fsdecode(done.stdout).strip().rpartition("\n")[2])
         return cgroups.find_system_unit(pid) if pid else ""
     except (OSError, subprocess.TimeoutExpired):

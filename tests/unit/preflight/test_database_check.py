@@ -13,7 +13,7 @@ from raftctl.failover.model import Script
 from raftctl.failover.units.status import UnitStatus
 from raftctl.preflight import database_check, rules
 from raftctl.preflight.site import Manager, Service
-from raftctl.util import cgroups
+from raftctl.util import cgroups, progress
 from raftctl.util.quantities import SECOND
 
 UNIT = "postgresql@15-main.service"
@@ -75,6 +75,20 @@ def test_p10_a_database_that_is_listed_or_stops_before_raftctl_is_refused(
     )
     site = SimpleNamespace(node=server, service=SimpleNamespace(is_root=True), units=units)
     assert [hazard.subject for hazard in database_check.check_unit(site)] == subjects
+
+
+def test_a_slow_agent_is_not_taken_for_a_hung_file_system(server, monkeypatch):
+    work = progress.ThreadProgress()
+    verdicts = []
+
+    def run(*_, **__):
+        verdicts.extend(work.poll() for _ in range(progress.STALL_POLLS))
+        raise OSError
+
+    monkeypatch.setattr(progress.time, "clock_gettime_ns", lambda _: 0)
+    monkeypatch.setattr(database_check.subprocess, "run", run)
+    work.run(lambda: database_check._find_unit(server, server.replication))
+    assert set(verdicts) == {""}
 
 
 def test_p10_a_takeover_delay_that_is_too_short_for_demote_is_refused(server):
