@@ -25,7 +25,7 @@ PROGRAM = "/usr/local/bin/raftctl"
 CHECKOUT = (sys.executable, os.path.join(TOP, "raftctl.py"))
 CONFIG = {"clusterNodes": SERVERS, "witness": WITNESS, "vip": VIP, "services": [NGINX]}
 LIMIT_S = 180
-_SERVER_KEYS = ("vip", "services", "check", "monitor", "fence", "same")
+_SERVER_KEYS = ("vip", "services", "check", "monitor", "fence", "same", "replication")
 _PACKAGES = ("openssh-server", "sudo", "nginx", "curl")
 # Each answer names the host and the process, so a client notices even a restart that fails no request.
 _NGINX_CONF = """\
