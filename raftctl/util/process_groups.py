@@ -284,11 +284,19 @@ def _zombie_groups(groups: Sequence[int]) -> list[int]:
     """Return the `groups` that contain only zombies."""
     if not groups:
         return []
+    wanted = set(groups)
     seen: dict[int, bool] = {}
-    for _, fields in _processes():
+    for _, fields in _processes(lambda pid: _may_be_in(pid, wanted)):
         group = int(fields[_GROUP])
         seen[group] = seen.get(group, True) and _is_zombie(fields)
     return [group for group in groups if seen.get(group)]
+
+
+def _may_be_in(pid: int, groups: set[int]) -> bool:
+    try:
+        return os.getpgid(pid) in groups  # much faster than reading /proc
+    except OSError:
+        return True  # a security module may deny the call
 
 
 def _is_zombie(fields: list[bytes]) -> bool:
@@ -303,8 +311,8 @@ def _pids() -> list[int]:
         return []  # out of file descriptors
 
 
-def _processes() -> Iterator[tuple[int, list[bytes]]]:
-    for pid in _pids():
+def _processes(is_wanted: Callable[[int], bool] | None = None) -> Iterator[tuple[int, list[bytes]]]:
+    for pid in filter(is_wanted, _pids()):
         try:
             yield pid, _fields(str(pid))
         except OSError:

@@ -11,7 +11,7 @@ import contextlib
 import os
 import socket
 import time
-from typing import NamedTuple
+from typing import Callable, NamedTuple
 
 from raftctl import client
 from raftctl.cli import output
@@ -40,14 +40,30 @@ def run(options: argparse.Namespace) -> int:
         if options.list:
             return _list(cluster, as_json=options.json)
         lock = Lock(cluster, options.name, round(options.ttl * 1000))
+        unused: list[Enforcer] = []
+
+        def prepare() -> None:
+            """Have an enforcer ready. Forking it during the wait shortens the handover."""
+            if unused and unused[0].wait(0):  # it was killed
+                unused.pop().finish()
+            if not unused:
+                cluster.close()  # otherwise the enforcer would inherit the connection and keep it open
+                try:
+                    unused.append(Enforcer(options.cmd, lock.name, lock.record))
+                except OSError as error:
+                    raise JobError(f"cannot fork: {reason(error)}") from None
+
         try:
-            if not lock.acquire(0 if options.nonblock else options.wait):
+            if not lock.acquire(0 if options.nonblock else options.wait, prepare):
                 status: int = options.conflict_exit_code
                 return status
-            cluster.close()  # otherwise the enforcer would inherit the connection and keep it open
-            return _run_command(lock, options.cmd)
+            prepare()
+            cluster.close()  # see `renew`
+            return _run_command(lock, unused.pop(), options.cmd[0])
         finally:
             lock.release()
+            if unused:
+                unused.pop().finish()
 
 
 class Lock:
@@ -62,7 +78,7 @@ class Lock:
         self.renewed = LONG_AGO
         self.may_release = False  # the key may hold our record, and no command of ours is running
 
-    def acquire(self, wait_s: float) -> bool:
+    def acquire(self, wait_s: float, before_wait: Callable[[], None] = lambda: None) -> bool:
         """Return False if another process still has the lock after `wait_s`. Raises `JobError`."""
         end_s = time.monotonic() + wait_s
         outage = Outage()
@@ -78,6 +94,7 @@ class Lock:
                         break
                     if time.monotonic() >= end_s:
                         return False
+                    before_wait()
                     state = self._cluster.poll(
                         self._key, since=state, wait_s=min(held_s, end_s - time.monotonic())
                     )
@@ -143,13 +160,8 @@ class Lock:
                 time.sleep(_RETRY_S)
 
 
-def _run_command(lock: Lock, argv: list[str]) -> int:
+def _run_command(lock: Lock, enforcer: Enforcer, program: str) -> int:
     """Run the command under the enforcer, renewing the lock until its session is empty."""
-    environment = {**os.environ, "RAFTCTL_LOCK": lock.name, "RAFTCTL_LOCK_TOKEN": str(lock.revision)}
-    try:
-        enforcer = Enforcer(argv, environment, lock.record, lock.renewed)
-    except OSError as error:
-        raise JobError(f"cannot fork: {reason(error)}") from None
     # From here on the enforcer kills the process at the deadline, whether or not it has executed CMD.
     lock.may_release = False
     with enforcer.forwarding_signals():
@@ -160,7 +172,7 @@ def _run_command(lock: Lock, argv: list[str]) -> int:
         raise JobError(f"process group {group} {problem}; {lock.name} will expire while it runs")
     lock.may_release = lock.is_valid(lock.record.terminate_ns)
     if status is None:
-        output.report(f"lost the lock {lock.name} and terminated {argv[0]}; see: raftctl status")
+        output.report(f"lost the lock {lock.name} and terminated {program}; see: raftctl status")
         return INTERRUPTED_BY_CLUSTER
     return status
 
@@ -168,7 +180,7 @@ def _run_command(lock: Lock, argv: list[str]) -> int:
 def _hold(lock: Lock, enforcer: Enforcer) -> None:
     """Renew the lock until the session is empty or the lock is lost."""
     while lock.is_valid(lock.record.terminate_ns):
-        enforcer.renew(lock.renewed)
+        enforcer.renew(lock.revision, lock.renewed)
         due_s = clock.now().left_within(lock.renewed.plus(lock.record.renew_ns)) / 1e9
         if enforcer.wait(due_s or _RETRY_S) or not lock.renew():
             return

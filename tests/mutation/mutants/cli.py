@@ -581,8 +581,8 @@ MUTANTS = (
     Mutant(
         "failed_renewal_moves_the_enforcer_deadline",
         "cli/jobs/lock.py",
-        "enforcer.renew(lock.renewed)",
-        "enforcer.renew(clock.now())",
+        "enforcer.renew(lock.revision, lock.renewed)",
+        "enforcer.renew(lock.revision, clock.now())",
         ("unit cli/jobs/lock",),
     ),
     Mutant(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+from pathlib import Path
 
 import pytest
 from support.live.cluster import SHORT_ELECTIONS, WAIT_TIMEOUT_S, Cluster, has_exited, wait_for
@@ -75,6 +76,22 @@ class Job:
             (pid,) = set(map(int, file.read().split())) - set(self.pids)
         return pid
 
+    def prepared(self, waiter):
+        """Wait for the enforcer of `waiter` and the process that is to run its command, and return both."""
+        find_children = process_groups.child_finder()
+
+        def find():
+            return [(pid, child) for pid in find_children(waiter.pid) for child in find_children(pid)]
+
+        def has_reconnected():
+            if Path(f"/proc/{waiter.pid}/stat").read_text().rpartition(")")[2].split()[0] != "S":
+                return False
+            return sum(path.is_socket() for path in Path(f"/proc/{waiter.pid}/fd").iterdir()) > 1
+
+        found = wait_for(find, "the waiter has forked")[0]
+        wait_for(has_reconnected, "the waiter has a socket to its enforcer and one to the node")
+        return found
+
 
 @pytest.fixture
 def job(tmp_path):
@@ -96,6 +113,32 @@ def test_holders_exclude_each_other_and_get_growing_tokens(cluster, job):
     assert [process.wait(WAIT_TIMEOUT_S) for process in processes] == [0] * 6
     tokens = list(map(int, (job.directory / "tokens").read_text().split()))
     assert len(tokens) == 6 and tokens == sorted(set(tokens))
+
+
+@pytest.mark.parametrize("killed", [None, 0, 1], ids=["nothing", "enforcer", "command"])
+def test_waiter_forks_in_advance_and_again_if_that_is_killed(cluster, job, killed):
+    holder = job.hold(cluster.hosts[0], "echo $$ > pids; exec sleep 600")
+    waiter = job.start(cluster.hosts[1], f"{ALONE}; echo $$ $RAFTCTL_LOCK_TOKEN > ran")
+    prepared = job.prepared(waiter)
+    revision = job.revision(cluster.hosts[0])
+    if killed is not None:
+        os.kill(prepared[killed], signal.SIGKILL)
+        wait_for(lambda: all(map(has_exited, prepared)), "both processes exit")
+    holder.terminate()
+    assert waiter.wait(WAIT_TIMEOUT_S) == 0
+    pid, token = map(int, (job.directory / "ran").read_text().split())
+    assert (pid == prepared[1]) == (killed is None) and token > revision
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+def test_waiter_that_is_ended_leaves_no_process_and_runs_nothing(cluster, job, number):
+    job.hold(cluster.hosts[0], "echo $$ > pids; exec sleep 600")
+    waiter = job.start(cluster.hosts[1], "touch ran")
+    prepared = job.prepared(waiter)
+    waiter.send_signal(number)
+    assert waiter.wait(WAIT_TIMEOUT_S) == -number
+    wait_for(lambda: all(map(has_exited, prepared)), "both processes exit")
+    assert not (job.directory / "ran").exists()
 
 
 def test_held_lock_is_listed_and_refused_until_a_signal_ends_the_command(cluster, job):

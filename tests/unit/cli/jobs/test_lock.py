@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import math
 import os
-import posix
 import types
 
 import pytest
@@ -103,7 +102,8 @@ def cluster(monkeypatch):
     monkeypatch.setattr(common, "time", fake_time)
     monkeypatch.setattr(lock.clock, "now", lambda: Instant(*[int(fake.now_s * SECOND)] * 2))
     monkeypatch.setattr(lock.client, "connect", lambda config, node: fake)
-    monkeypatch.setattr(os, "fork", lambda: pytest.fail("CMD was started"))
+    idle = types.SimpleNamespace(wait=lambda timeout_s: False, finish=lambda: (None, ""))
+    monkeypatch.setattr(lock, "Enforcer", lambda *_: idle)  # it cannot start CMD
     return fake
 
 
@@ -170,16 +170,16 @@ def test_only_a_successful_renewal_moves_the_deadline_of_the_enforcer(cluster, o
     assert ours.acquire(0)
     getattr(cluster, failure).extend([lambda: None, *[lose_reply] * 1000])
     sent = []
-    lock._hold(ours, types.SimpleNamespace(renew=sent.append, wait=cluster.sleep))
+    lock._hold(ours, types.SimpleNamespace(renew=lambda _, instant: sent.append(instant), wait=cluster.sleep))
     assert cluster.now_s > 1007
     assert {instant.boot for instant in sent} == {1000 * SECOND, 1001 * SECOND}
 
 
 def test_enforcer_counts_from_when_a_renewal_was_sent_and_not_from_when_it_hears_of_it(tmp_path):
     record = OTHER._replace(ttl_ms=3_600_000)
-    guard = enforcer.Enforcer(["touch", str(tmp_path / "ran")], os.environ.copy(), record, clock.now())
+    guard = enforcer.Enforcer(["touch", str(tmp_path / "ran")], "job", record)
     try:
-        guard.renew(clock.now().plus(-record.terminate_ns))
+        guard.renew(1, clock.now().plus(-record.terminate_ns))
         wait_for(lambda: has_exited(guard.group.number), "the enforcer terminates the command")
     finally:
         result = guard.finish()
@@ -247,7 +247,7 @@ def test_failed_fork_releases_the_lock(cluster, monkeypatch, where):
     def fail(*_):
         raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    monkeypatch.setattr(os, "fork", posix.fork)
+    monkeypatch.setattr(lock, "Enforcer", enforcer.Enforcer)
     monkeypatch.setattr(*where, fail)
     assert run() == OWN_FAILURE
     assert cluster.revision and cluster.item is None
