@@ -81,6 +81,7 @@ class Inbox:
         self._frames: dict[str, deque[tuple[int, object]]] = {}
         self._bytes: dict[str, int] = {}
         self.dropped = 0
+        self.tick_or_post: Callable[[object], None] = self.post  # `TickLoop` replaces it with its own
 
     def post(self, item: object) -> None:
         with self._lock:
@@ -275,6 +276,7 @@ class PendingRequests:
 
     def __init__(self, inbox: Inbox, lease_left_s: Callable[[], float]) -> None:
         self._inbox = inbox
+        self._was_alone = False  # no other request was open when the last one arrived
         self._lease_left_s = lease_left_s
         # Tokens go to the leader and come back with its response. The first one is random, so that responses
         # meant for the previous process match nothing, and attackers cannot guess a token.
@@ -296,8 +298,14 @@ class PendingRequests:
         return KeyRequest(self, request.token, item, key, format_reply, timeout_s)
 
     def post(self, token: int, waiter: _Waiter | KeyRequest, item: NodeRequest | NodeCall[None]) -> None:
+        """Pass `item` to the node. A lone client's thread runs the tick; concurrent requests share one."""
+        is_lone_client = self._was_alone and not self._waiters
+        self._was_alone = not self._waiters
         self._waiters[token] = waiter
-        self._inbox.post(item)
+        if is_lone_client and isinstance(waiter, KeyRequest):
+            self._inbox.tick_or_post(item)
+        else:
+            self._inbox.post(item)
 
     def expire(self, token: int) -> None:
         """Make the node respond now, with whatever it knows about the outcome."""

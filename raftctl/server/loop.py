@@ -1,9 +1,10 @@
 """The node's event loop: feeds the inbox to `cluster/node.py` and performs its effects. Decides nothing.
 
 A *tick* processes the inputs that have arrived and performs their effects (`TickLoop`). Only one thread runs
-a tick at a time: the node thread or, while that is asleep, a thread that delivers a peer's frame or a
-completed write. "Use only in a tick" in a docstring means that only the thread running the tick may make the
-call. `NodePorts` connects the node to the disk, peers, clients and the supervisor.
+a tick at a time: the node thread or, while that is asleep, a thread that delivers a peer's frame, a
+completed write or a lone client's request. "Use only in a tick" in a docstring means that only the thread
+running the tick may make the call. `NodePorts` connects the node to the disk, peers, clients and the
+supervisor.
 
 `Alarm` keeps one deadline on a `threading.Timer`. Postponing it does not restart the timer, which fires early
 and then waits again. A follower's deadline moves with every heartbeat, and this avoids starting a
@@ -139,6 +140,7 @@ class TickLoop:
         self._stopped = False
         self._tick_lock = threading.Lock()
         self._next_tick: Instant | None = None  # the node thread's deadline; None before its first tick
+        inbox.tick_or_post = self.tick_or_post
 
     def first_tick(self) -> None:
         """Run the first tick, from a `NodeCall`: the node publishes its state and dials its peers."""
@@ -161,7 +163,7 @@ class TickLoop:
             items = self._inbox.take(clock.now().until(next_tick) / 1e9)
         self._alarm.close()
 
-    def tick_or_post(self, item: Persisted | FrameIn) -> None:
+    def tick_or_post(self, item: object) -> None:
         """Run a tick for `item` on the calling thread if the node thread is asleep; otherwise post it.
 
         This saves a thread wakeup, and gives 20% more linearizable reads per second. The caller must not hold

@@ -50,6 +50,8 @@ class Node:
         elif self.response is not None:
             self.actions.deliver(item, self.response)
 
+    tick_or_post = post
+
     def call(self, now, function):
         return function(self, now)
 

@@ -12,10 +12,11 @@ from unittest import mock
 import pytest
 from support.live.cluster import NEVER_S
 
+from raftctl.cluster.store.requests import NodeResponse, RequestKind
 from raftctl.net.listener import FrameIn
 from raftctl.observe.metrics import Counters
 from raftctl.raft.inputs import FOLLOWER
-from raftctl.server.inbox import Inbox, NodeCall
+from raftctl.server.inbox import Inbox, NodeCall, PendingRequests
 from raftctl.server.loop import Alarm, HangLog, TickLoop
 from raftctl.util import clock
 from raftctl.util.errors import ProtocolError
@@ -172,6 +173,25 @@ def test_reader_runs_the_tick_if_the_node_thread_is_asleep_and_posts_otherwise()
     release.set()
     running.stop()
     assert running.frames == [(threading.current_thread().name, b"1"), ("node", b"2"), ("node", b"3")]
+
+
+def test_thread_of_a_lone_client_runs_the_tick_and_concurrent_requests_are_posted():
+    running = RunningLoop()
+    pending = PendingRequests(running.inbox, lambda: 0.0)
+    submitted = queue.Queue()
+    running.loop.node.submit = lambda now, request: submitted.put((threading.current_thread(), request))
+
+    def runs_inline(*, is_answered):
+        running.sleep()
+        pending.key_request(RequestKind.READ, b"k", "k", str, 1.0).start(lambda *_: None)
+        thread, request = submitted.get(timeout=TIMEOUT_S)
+        if is_answered:
+            pending.deliver(request, NodeResponse(None))
+        return thread is threading.current_thread()
+
+    found = [runs_inline(is_answered=each) for each in (True, True, False, True, True)]
+    assert found == [False, True, True, False, False]
+    running.stop()
 
 
 def test_inline_tick_wakes_the_node_thread_for_an_earlier_deadline():
