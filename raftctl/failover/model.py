@@ -70,6 +70,8 @@ _DEFAULT_TRAITS = Traits()
 COMMANDS = "lead commands"
 # The name of the resource of the kind REPLICATION, and of its key. No unit has a name without a dot.
 DATABASE = "replication"
+# The name in `status` of whatever the `leader` hook starts.
+HOOK_SERVICE = "leader hook"
 # The delay between the attempts of a script that has `retry`.
 RETRY_DELAY_NS = SECOND
 

@@ -5,15 +5,21 @@ from __future__ import annotations
 from raftctl.config.schema import HOOK_TIMEOUT_NS, NodeConfig
 from raftctl.failover.database.scheduler import POSITION_TIMEOUT_NS
 from raftctl.failover.follower_hook import DEADLINE_TENTHS, identify
-from raftctl.failover.model import COMMANDS, DATABASE, FollowerHook, Kind, Resource, Script, Settings
+from raftctl.failover.model import (
+    COMMANDS,
+    DATABASE,
+    HOOK_SERVICE,
+    FollowerHook,
+    Kind,
+    Resource,
+    Script,
+    Settings,
+)
 from raftctl.failover.notify.event_names import FOLLOWER_HOOK, LEADER_HOOK, START_HOOK, STOP_HOOK
 from raftctl.failover.units.stop import DEFAULT_STOP_NS
 from raftctl.failover.watchdog_timing import timeout_s
 from raftctl.resources.process import GRACE_NS
 from raftctl.util.limits import LONGEST_TAKEOVER_DELAY
-
-# The name in `status` of whatever that hook starts.
-HOOK_SERVICE = "leader hook"
 
 
 def kill_after_ns(takeover_delay_ns: int) -> int:

@@ -25,7 +25,6 @@ from raftctl.cli.cluster import names
 from raftctl.cli.commands import LONGEST_WAIT_S, REPLY_S
 from raftctl.cli.waiting import retry
 from raftctl.failover.database.rules import Verb, VerbError
-from raftctl.observe.summary import pending_stops
 from raftctl.util.errors import RaftctlError
 from raftctl.util.exit_status import DONE
 
@@ -92,6 +91,8 @@ def showing_pending_stops(daemon: client.Daemon) -> Iterator[None]:
     def poll() -> None:
         printed: list[str] = []
         while not finished.wait(_PROGRESS_INTERVAL_S):
+            from raftctl.observe.summary import pending_stops  # slow to import, and rarely needed
+
             try:
                 lines = pending_stops(daemon.call(actions.STATUS, StatusRequest(), REPLY_S).members)
             except RaftctlError:

@@ -409,6 +409,18 @@ def test_every_module_imports_without_warnings():
     run_python("\n".join(imports), "-W", "error")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "module, slow",
+    [
+        ("status", ["logging", "subprocess", "raftctl.config.schema", "raftctl.resources"]),
+        ("maintenance", ["logging", "subprocess", "raftctl.observe.report"]),
+    ],
+)
+def test_frequent_commands_avoid_slow_imports(module, slow):
+    assert loaded_after(f"import raftctl.cli.cluster.{module}", slow) == []
+
+
 def test_state_avoids_slow_imports():
     assert (
         loaded_after(
