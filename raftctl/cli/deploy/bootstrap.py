@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 SINGLE_FILE = "/usr/local/bin/raftctl"
 WRAPPED_FILE = "/usr/local/lib/raftctl.pyz"  # see `raftctl help interpreter`
 PROGRAMS = (WRAPPED_FILE, SINGLE_FILE, "/usr/bin/raftctl")
-WANTS = "raftctl wants its program for Python "
+WANTS = "raftctl wants its program for Python 3."
 
 
 def digest_sources(files: Mapping[str, bytes]) -> str:
@@ -39,7 +39,7 @@ def importable(digest: str) -> Iterator[None]:
     with tempfile.TemporaryDirectory(prefix="raftctl-deploy.", dir="/run") as directory:
         path = next((each for each in PROGRAMS if digest_program(each) == digest), "")
         if not path:
-            print(WANTS + importlib.util.MAGIC_NUMBER.hex(), flush=True)
+            print(f"{WANTS}{sys.version_info.minor} {importlib.util.MAGIC_NUMBER.hex()}", flush=True)
             path = os.path.join(directory, "raftctl.pyz")
             with open(path, "wb") as file:
                 file.write(zlib.decompress(sys.stdin.buffer.read(int(sys.stdin.buffer.readline()))))

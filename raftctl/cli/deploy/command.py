@@ -55,8 +55,7 @@ def run(options: argparse.Namespace) -> int:
         raise UsageError(f"--skip takes some, but not all, of these hosts: {', '.join(site.addresses)}")
     sessions = {host: AgentSession(host) for host in hosts}
     with contextlib.ExitStack() as cleanup:
-        for session in sessions.values():
-            cleanup.callback(session.close)
+        cleanup.callback(_on_all, sessions, lambda host: sessions[host].close())
         transcript = Transcript()
         cleanup.callback(transcript.show_warnings)
         try:

@@ -13,11 +13,13 @@ import json
 import os
 import queue
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
 import threading
 import zlib
+from pathlib import Path
 from typing import Callable, TypeVar
 
 from raftctl.cli import output
@@ -79,6 +81,7 @@ with importable({digest!r}):
 _LOGIN_S = 120.0
 _STEP_S = 2 * 3600.0
 _EXIT_S = 1.0
+_COMPILE_S = 60.0
 _QUEUE_LIMIT = 1000
 
 
@@ -92,12 +95,34 @@ class OwnProgram:
         self._lock = threading.Lock()
         self._packed: dict[str, bytes] = {}
 
-    def pack(self, magic: str) -> bytes:
-        """With bytecode if it suits the host's Python, which saves each host from compiling it."""
+    def pack(self, python: str) -> bytes:
+        """With bytecode if this machine has the host's Python, which saves each host from compiling it.
+
+        `python` is its minor version and its magic number, such as "11 a70d0d0a".
+        """
         with self._lock:
-            if magic not in self._packed:
-                self._packed[magic] = zlib.compress(pyz.archive_for(bytes.fromhex(magic)), 1)
-            return self._packed[magic]
+            if python not in self._packed:
+                minor, magic = python.split()
+                packed = pyz.archive_for(bytes.fromhex(magic))
+                if int(minor) != sys.version_info.minor:
+                    packed = _compile_with(f"python3.{int(minor)}", packed)
+                self._packed[python] = zlib.compress(packed, 1)
+            return self._packed[python]
+
+
+def _compile_with(name: str, packed: bytes) -> bytes:
+    """Return `packed` with bytecode for the Python `name`. If that fails, the hosts compile it instead."""
+    python = shutil.which(name, path=os.pathsep.join((SERVICE_PATH, *os.get_exec_path())))
+    with contextlib.suppress(OSError, subprocess.SubprocessError), tempfile.TemporaryDirectory() as directory:
+        if python:
+            plain = Path(directory, "plain")
+            plain.write_bytes(packed)
+            argv = [python, "-I", "-S", str(plain), "pack", "--compile", "-o", f"{plain}.pyz"]
+            subprocess.run(
+                argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=_COMPILE_S, check=True
+            )
+            return plain.with_suffix(".pyz").read_bytes()
+    return packed
 
 
 class AgentSession:

@@ -1,14 +1,18 @@
 """How `deploy` logs in. The stand-ins print what OpenSSH 9.2 and sudo 1.9.13 do."""
 
 import contextlib
+import io
 import shlex
 import sys
+import zipfile
+import zlib
 
 import pytest
 from support.live.ssh_hosts import write
 
 from raftctl.cli import output
 from raftctl.cli.deploy import session
+from raftctl.cli.install import pyz
 from raftctl.util.errors import NotAllowed, Unreachable
 
 pytestmark = pytest.mark.slow
@@ -119,3 +123,21 @@ def test_a_backslash_in_the_name_of_a_domain_user_is_no_escape(host, monkeypatch
     install(host, "id", r"""[ "$1" = -u ] && echo 1000 || printf '%s\n' 'CORP\chris' """)
     install(host, "sudo", 'shift 4; exec "$@"')
     assert log_in() == "kept"
+
+
+def packed_for(tmp_path, monkeypatch, script):
+    """Return what a host with Python 3.99 gets, if the operator's python3.99 is `script`."""
+    if script:
+        install(tmp_path, "python3.99", script)
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:/usr/bin:/bin")
+    return zlib.decompress(session.OwnProgram().pack("99 00000d0a"))
+
+
+def test_the_program_is_compiled_once_for_all_hosts_by_a_local_python_of_their_version(tmp_path, monkeypatch):
+    packed = packed_for(tmp_path, monkeypatch, f'exec {shlex.quote(sys.executable)} "$@"')
+    assert "raftctl/version.pyc" in zipfile.ZipFile(io.BytesIO(packed)).namelist()
+
+
+@pytest.mark.parametrize("script", ["", "echo 'pyenv: python3.99: command not found' >&2; exit 127"])
+def test_without_such_a_python_the_hosts_get_the_source(tmp_path, monkeypatch, script):
+    assert packed_for(tmp_path, monkeypatch, script) == pyz.archive(compiled=False)

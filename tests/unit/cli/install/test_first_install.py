@@ -6,6 +6,7 @@ import pytest
 from support.fakes.systemd_host import World
 from support.samples.config_files import SINGLE, write_config
 
+from raftctl.cli import output
 from raftctl.cli.install import first_install
 from raftctl.cli.main import main
 from raftctl.config import locate
@@ -69,6 +70,13 @@ def test_p6_a_new_cluster_refuses_a_vip_that_is_in_use(world, used_vip, capfd):
     assert not world.unit.exists()
     assert main(["check-config", world.config]) == 2
     assert "02:00:00:00:00:01" in capfd.readouterr().err
+
+
+def test_deploy_has_probed_for_a_new_service_but_not_for_an_installed_one(world, used_vip, monkeypatch):
+    monkeypatch.setenv(output.DEPLOY_VARIABLE, "1")
+    assert world.install() == 0
+    with pytest.raises(UsageError, match="02:00:00:00:00:01"):
+        world.install()
 
 
 def test_a_copy_may_add_a_vip_that_is_in_use_as_apply_may(world, used_vip, monkeypatch):
