@@ -12,7 +12,18 @@ from pathlib import Path
 import pytest
 
 BENCH = Path(__file__).resolve().parents[2] / "bench"
-COMMANDS = ("coldstart", "failover", "growth", "idle", "lock", "peers", "startup", "store", "write")
+COMMANDS = (
+    "coldstart",
+    "commands",
+    "failover",
+    "growth",
+    "idle",
+    "lock",
+    "peers",
+    "startup",
+    "store",
+    "write",
+)
 MODULES = (
     "bare.py",
     "common.py",
@@ -391,6 +402,13 @@ def test_idle_compares_nodes_with_a_check_and_without(tmp_path):
         (system, role) for system in ("raftctl", "raftctl with a check") for role in ("leader", "follower")
     }
     assert report["missing"] and report["elections"] == 0
+
+
+@pytest.mark.long
+def test_commands_times_the_cli_the_client_and_the_pages():
+    rows = _report("commands")["rows"]
+    assert {"status", "transfer", "Python: put", "HTTP /"} <= rows.keys()
+    assert all(min(row["raftctl"]) > 0 for row in rows.values())
 
 
 @pytest.mark.long
