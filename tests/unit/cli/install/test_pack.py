@@ -168,17 +168,19 @@ def test_a_packed_file_with_the_wanted_byte_code_is_not_compiled_again(compiled,
 
 
 @pytest.mark.slow
-def test_a_command_compiles_each_module_of_a_packed_file_once(packed):
-    probe = (
-        "import sys; sys.path.insert(0, sys.argv[1]); import raftctl.cli\n"
-        "sys.addaudithook(lambda event, given: event == 'compile' and print(given[1]))\n"
-        "import raftctl.cli.jobs.caller as module; assert module.__file__.endswith('/jobs/caller.py')"
-    )
-    probe = "IS_RAFTCTL = True\n" + probe
-    done = run(sys.executable, "-I", "-c", probe, packed, cwd="/")
-    names = [line for line in done.stdout.decode().splitlines() if line.startswith(str(packed))]
-    assert done.stderr == b"" and f"{packed}/raftctl/observe/__init__.py" in names
-    assert len(names) == len(set(names))
+def test_a_command_loads_each_module_of_a_packed_file_once(compiled):
+    probe = """
+import sys
+IS_RAFTCTL = True
+sys.path.insert(0, sys.argv[1])
+import raftctl.cli
+loaded = []
+sys.addaudithook(lambda event, given: event == "marshal.loads" and loaded.append(bytes(given[0])))
+import raftctl.kv.rules
+print(sum(b"raftctl/kv/rules.py" in each for each in loaded), raftctl.kv.__file__)
+"""
+    done = run(sys.executable, "-I", "-c", probe, compiled, cwd="/")
+    assert (done.stdout.decode(), done.stderr) == (f"1 {compiled}/raftctl/kv/__init__.py\n", b"")
 
 
 @pytest.mark.slow
