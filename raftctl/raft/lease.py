@@ -49,9 +49,9 @@ def renew(state: RaftState, leading: LeaderState, now: Instant, *, before_commit
         return
     leading.rounds.forget_before(number)
     end = sent.plus(state.timing.election_min * 9 // 10)
-    is_worthwhile = leading.lease_end.until(end) >= state.timing.heartbeat // 2
+    is_worthwhile = leading.lease_end.until(end) >= min(state.timing.heartbeat // 2, 50 * MS)
     if leading.reports_leader and not is_worthwhile and now.within(leading.lease_end):
-        return  # reads start many rounds, so skip extensions under half a heartbeat
+        return  # reads start many rounds, so skip the smallest extensions
     if state.commit_index >= leading.term_start or before_commit:
         leading.lease_end = max(leading.lease_end, end)
     update_status(state, leading, now)
