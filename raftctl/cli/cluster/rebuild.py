@@ -10,7 +10,7 @@ from raftctl.actions import RebuildRequest, StatusRequest
 from raftctl.cli import output
 from raftctl.cli.commands import REPLY_S
 from raftctl.cli.waiting import poll
-from raftctl.failover.database.rules import Verb, VerbError
+from raftctl.failover.database.rules import UnfitReason, Verb, VerbError
 from raftctl.observe import databases
 from raftctl.observe.report import DatabaseRow, find_member
 from raftctl.util.errors import RaftctlError, TimedOut
@@ -43,7 +43,9 @@ def run(options: argparse.Namespace) -> int:
 
     def is_over(database: DatabaseRow) -> bool:
         nonlocal shown
-        line = database.last_line or (database.unfit and f"the database {database.unfit.describe()}")
+        # It is only natural that commits do not wait for it meanwhile.
+        unfit = None if database.unfit is UnfitReason.NOT_SYNCED else database.unfit
+        line = database.last_line or (unfit and f"the database {unfit.describe()}")
         if line and line != shown:
             output.report(f"{name}: {(shown := line)}")
         return not (database.is_rebuilding or (is_rebuilt(database) and database.unfit))

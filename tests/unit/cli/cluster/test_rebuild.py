@@ -45,6 +45,11 @@ def test_rebuild_shows_its_progress_and_waits_until_the_copy_is_fit(run):
     assert "/copy" in errors
 
 
+def test_rebuild_does_not_warn_that_commits_do_not_wait_for_its_replica(run):
+    status, _, errors = run(OLD, COPYING, NEW._replace(unfit=UnfitReason.NOT_SYNCED), NEW)
+    assert (status, UnfitReason.NOT_SYNCED.describe() in errors) == (DONE, False)
+
+
 def test_the_error_of_an_earlier_attempt_does_not_fail_a_rebuild(run):
     assert run(FAILED, FAILED, FAILED, NEW)[0] == DONE
 
