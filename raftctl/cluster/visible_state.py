@@ -94,6 +94,7 @@ class NodeStatus(NamedTuple):
     lagging: tuple[Instance, ...] = ()
     outdated: tuple[Instance, ...] = ()  # the members that `deploy` has left with old files
     restart_lock: tuple[bytes, int] | None = None  # the value and revision of `RESTART_LOCK_KEY`
+    upgrade_pause: tuple[bytes, int] | None = None  # likewise, of `UPGRADE_PAUSE_KEY`
     elections: tuple[Election, ...] = ()  # the latest ones, ending with the current leader's; () if unknown
     is_configuration_committed: bool = False
     must_yield: bool = False  # as in `ClusterView`

@@ -8,6 +8,8 @@ from raftctl.util.errors import UsageError
 OWN_PREFIX = "raftctl/"
 _OWN_PREFIX_BYTES = OWN_PREFIX.encode()
 RESTART_LOCK_KEY = _OWN_PREFIX_BYTES + b"restart"
+# Says which pause belongs to an upgrade, one `name_pause` on each line (P6.10).
+UPGRADE_PAUSE_KEY = _OWN_PREFIX_BYTES + b"upgrade-pause"
 FOLLOWER_KEY = _OWN_PREFIX_BYTES + b"follower"
 REPLICATION_KEY = _OWN_PREFIX_BYTES + b"replication"
 # Followed by the host of a server that `deploy` has skipped (P5.10). The value identifies its files.

@@ -9,10 +9,11 @@ import enum
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks.verdict import Verdict
 from raftctl.failover.model import Eligibility, State
-from raftctl.observe.report import MemberRow, StatusReply
+from raftctl.observe.report import MemberRow, PauseSummary, StatusReply
 from raftctl.storage.side_files import RestartRecord
 from raftctl.util import node_states
 
@@ -54,16 +55,45 @@ class RestartRecovery:
             self._target = max(leader.commit_index, self.before.revision)
         if not self._target or state.last_applied < self._target:
             return RecoveryObstacle(RecoveryStep.CATCH_UP)
-        if state.check and state.check.state is Verdict.UNKNOWN:
+        if awaits_first_check(status):
             return RecoveryObstacle(RecoveryStep.FIRST_CHECK)
         problem = health_problem(status)
         if problem and self.before.was_healthy:
             return RecoveryObstacle(RecoveryStep.HEALTH, problem)
         if status.own_row and (failure := first_failure(status.own_row)):
             return RecoveryObstacle(RecoveryStep.NO_FAILURE, failure)
-        if self.before.had_resources and not any(map(is_serving, status.members)):
+        is_kept = status.pause and status.pause.runs_at
+        if self.before.had_resources and not (is_kept or any(map(is_serving, status.members))):
             return RecoveryObstacle(RecoveryStep.RESOURCES)
         return None
+
+
+def can_restart_in_place(node: NodeConfig, status: StatusReply) -> bool:
+    """Return True if the resources run on `node`, and a pause would carry them through its restart.
+
+    Hooks and `lead` would notice the restart, a watchdog would be disarmed, and a load balancer that asks
+    for the leader would find none. A node that cannot lead again could not end the pause.
+    """
+    own = status.own_row
+    if not (own and own.report and is_serving(own) and can_take_over(own)) or health_problem(status):
+        return False
+    is_noticed = node.events or own.report.lead_commands or (node.http and not node.virtual_addresses)
+    has_resources = node.services or node.virtual_addresses or node.replication
+    return bool(has_resources and not (is_noticed or node.watchdog or status.pause))
+
+
+def awaits_first_check(status: StatusReply) -> bool:
+    """Until then the node cannot lead, so the end of a pause would move its resources."""
+    return bool(status.state.check and status.state.check.state is Verdict.UNKNOWN)
+
+
+def name_pause(pause: PauseSummary) -> str:
+    return f"{pause.since} {pause.by}"
+
+
+def is_upgrade_pause(status: StatusReply, names: str) -> bool:
+    """Return True if the pause is among `names`, the value of `UPGRADE_PAUSE_KEY`, so not an operator's."""
+    return bool(status.pause and name_pause(status.pause) in names.splitlines())
 
 
 def can_spare(own: set[str], members: Sequence[MemberRow], voters_needed: int) -> bool:

@@ -145,7 +145,7 @@ class CommandHandlers:
         # Why this node cannot listen on its address yet, or "" once it is listening.
         self.cannot_listen = ""
         admin = AdminHandlers(handle, replies, self._pending, joining, notify)
-        pausing = PauseHandlers(handle, self._pending)
+        pausing = self.pausing = PauseHandlers(handle, self._pending)
         draining = DrainHandlers(handle, replies, self._pending, inbox, admin.switch_over)
         configuring = ConfigHandlers(handle, notify)
         self.fence_tests = FenceTestHandlers(handle, self._pending, notify)

@@ -14,6 +14,7 @@ from raftctl.actions import (
     DrainRequest,
     Empty,
     FencedRequest,
+    PauseReply,
     ReplyT,
     RequestT,
     StatusRequest,
@@ -23,9 +24,10 @@ from raftctl.actions import (
 from raftctl.cli import output
 from raftctl.cli.cluster import names
 from raftctl.cli.commands import LONGEST_WAIT_S, REPLY_S
-from raftctl.cli.waiting import retry
+from raftctl.cli.waiting import poll, retry
 from raftctl.failover.database.rules import Verb, VerbError
-from raftctl.util.errors import RaftctlError
+from raftctl.kv.rules import UPGRADE_PAUSE_KEY
+from raftctl.util.errors import RaftctlError, TimedOut
 from raftctl.util.exit_status import DONE
 
 # The default switchover timeout, in addition to the time the resources may take to stop.
@@ -110,21 +112,48 @@ def showing_pending_stops(daemon: client.Daemon) -> Iterator[None]:
         thread.join(_PROGRESS_INTERVAL_S)
 
 
-def pause(options: argparse.Namespace) -> int:
-    """Enter maintenance mode and print where the resources are running."""
-    daemon = client.find_any(options)
-    reply = daemon.call(actions.PAUSE, Empty(), options.timeout)
+def find_upgrade_pause(daemon: client.Daemon, timeout_s: float) -> str:
+    """Return the value of `UPGRADE_PAUSE_KEY` in the daemon's copy of the store, or ""."""
+    request = actions.ReadRequest(prefix=UPGRADE_PAUSE_KEY.decode(), stale=True)
+    return "\n".join(each.value for each in daemon.call(actions.READ, request, timeout_s).entries)
+
+
+def wait_for_free_commits(daemon: client.Daemon, timeout_s: float) -> None:
+    """Wait until no commit waits for a replica. In a pause, that or raftctl may be stopped next."""
 
     def is_released() -> bool:
-        members = daemon.call(actions.STATUS, StatusRequest(), options.timeout).members
+        members = daemon.call(actions.STATUS, StatusRequest(), timeout_s).members
         return not any(
             each.waits_for or VerbError.decode(each.error or "").verb == Verb.SYNC.value
             for each in (row.database for row in members)
             if each
         )
 
-    # The operator may go on to stop a replica, or raftctl.
-    retry(is_released, time.monotonic() + options.timeout, "paused, but commits still wait for a replica")
+    retry(is_released, time.monotonic() + timeout_s, "paused, but commits still wait for a replica")
+
+
+def pause(options: argparse.Namespace) -> int:
+    """Enter maintenance mode and print where the resources are running."""
+    daemon = client.find_any(options)
+
+    def enter() -> PauseReply | None:
+        """The pause of an upgrade ends by itself, so the operator needs the next one."""
+        reply = daemon.call(actions.PAUSE, Empty(), options.timeout)
+        if reply.changed:
+            return reply
+        from raftctl.observe.restart_recovery import is_upgrade_pause
+
+        upgrade = find_upgrade_pause(daemon, options.timeout)
+        status = daemon.call(actions.STATUS, StatusRequest(), options.timeout)
+        return reply if status.pause and not is_upgrade_pause(status, upgrade) else None
+
+    end_s = time.monotonic() + options.timeout
+    if not (reply := poll(enter, bool, end_s)):
+        raise TimedOut(
+            "the cluster is paused only for an upgrade, which ends that pause",
+            hint="let deploy finish, or repeat it; then pause again",
+        )
+    wait_for_free_commits(daemon, options.timeout)
     name = names.look_up(daemon, options)
     done = "paused" if reply.changed else "already paused"
     place = f"resources stay on {name(reply.runs_at)}" if reply.runs_at else "no resources are running"

@@ -2,5 +2,5 @@
 
 On the operator's machine, which may be a Mac, `command` reads the `directory`, opens a `session` to each
 host, and carries out the `plan`. On a host, `bootstrap` starts the `agent`, which answers the `messages` with
-`host_state`, `host_check` and `host_steps`.
+`host_state`, `host_check`, `host_steps` and `host_upgrade`.
 """

@@ -40,6 +40,7 @@ from raftctl.version import __version__
 ResultT = TypeVar("ResultT")
 
 _REPEAT = "repeat the command to finish"
+_PAUSED = "if {} is down, the cluster may still be paused, and raftctl status on another host says what to do"
 _UNCHANGED = "nothing was changed"
 
 
@@ -322,4 +323,8 @@ class _Deployment:
                 show(host, text + step.cost)
             if not self._options.dry_run:
                 request = Perform(step.kind.name, self._site.addresses.get(step.target, ""))
-                _on_all(step.hosts, functools.partial(self._call, request=request, reply=StepOutcome))
+                try:
+                    _on_all(step.hosts, functools.partial(self._call, request=request, reply=StepOutcome))
+                except OutcomeUnknown as error:
+                    error.hint = _PAUSED.format(*step.hosts) if step.stays else error.hint
+                    raise

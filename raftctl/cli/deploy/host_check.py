@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from raftctl import actions
 from raftctl.cli.commands import LONGEST_REPLY_S
-from raftctl.cli.deploy import bootstrap, comparison, host_state, reverts
+from raftctl.cli.deploy import bootstrap, comparison, host_state, host_upgrade, reverts
 from raftctl.cli.deploy.comparison import CurrentHost, WantedFiles, WantedSettings
 from raftctl.cli.deploy.directory import ETC, is_private
 from raftctl.cli.deploy.host_state import HostProgram
@@ -90,6 +90,9 @@ def stage(request: Stage, secret_name: str) -> StagedFiles:
         added = comparison.find_added_units(host, settings)
         change = comparison.compare(host, wanted, settings, find_running(added))
         change = change._replace(vip_problem=_find_vip_problem(host.installed, loaded))
+        if status and host.installed and change.upgrades and not change.restarts:
+            previous = host_upgrade.find_previous(host.program, host.installed.nodes[0], status)
+            change = change._replace(previous=previous)
         change = _add_database(change, staged.nodes[0]._replace(path=loaded.path), status)
         if change.applies or change.removes or change.upgrades or not status:
             _check(staged, loaded, settings.edit, change, status)

@@ -6,7 +6,6 @@ The work is done by the host's own program: `svcinstall`, `apply`, `svcrestart` 
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import os
 import pwd
 import subprocess
@@ -17,7 +16,7 @@ from typing import Callable
 
 from raftctl import actions
 from raftctl.cli import output
-from raftctl.cli.deploy import bootstrap, host_state
+from raftctl.cli.deploy import host_state, host_upgrade
 from raftctl.cli.deploy.directory import ETC, is_private, list_settings_files
 from raftctl.cli.deploy.host_check import SYSTEMD, StagedFiles, find_running
 from raftctl.cli.deploy.host_state import ask_status, entry_of, read_record, write_record
@@ -31,15 +30,15 @@ from raftctl.cli.deploy.messages import (
     read_message,
 )
 from raftctl.cli.deploy.reverts import HISTORY_LIMIT
-from raftctl.cli.install import database_settings, database_setup, dropin_files, pyz, rolling_restart
-from raftctl.cli.install.systemd_host import remove_file, run_systemctl, write_file
-from raftctl.cli.install.unit_file import Overrides
+from raftctl.cli.install import database_settings, database_setup, dropin_files, rolling_restart
+from raftctl.cli.install.systemd_host import remove_file, run_systemctl
 from raftctl.cli.waiting import poll
 from raftctl.config import installed_unit
 from raftctl.config.locate import DEFAULT_CONFIG
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.database.agent_protocol import Farewell
-from raftctl.failover.database.rules import EMPTY, DatabaseRole
+from raftctl.failover.database.rules import EMPTY, AgentKind, DatabaseRole, UnfitReason
+from raftctl.failover.database.sync_state import SyncMode
 from raftctl.failover.model import ChangeState
 from raftctl.kv.rules import OUTDATED_PREFIX
 from raftctl.net.permissions import find_user
@@ -151,6 +150,19 @@ def mark_outdated(marks: MarkOutdated, say: Say) -> None:
         say(f"warning: cannot record which servers have old files: {error}")
 
 
+def _is_synchronous(status: StatusReply) -> bool:
+    """Return False while commits are about to wait for a replica, as after a pause or an upgrade."""
+    servers = [row for row in status.members if row.is_server]
+    databases = [row.database for row in servers if row.database]
+    capable = [
+        each for each in databases if each.agent is AgentKind.BUILTIN and each.role is not DatabaseRole.DOWN
+    ]
+    is_mixed = status.replication and status.replication.mode is SyncMode.MIXED and not status.pause
+    if is_mixed and len(capable) == len(servers) > 1:
+        return False
+    return not any(each.unfit is UnfitReason.NOT_SYNCED for each in databases)
+
+
 def conclude(request: Conclude, say: Say) -> None:
     """Print the status. Raises `TimedOut` unless the cluster serves, and has the expected voters."""
     expected = request.expected
@@ -168,6 +180,7 @@ def conclude(request: Conclude, say: Say) -> None:
     mark_outdated(request.marks, say)
     if expected:
         _show_copies(say)
+        is_ready = is_ready and _wait_until(_is_synchronous, _SETTLE_S)
         _wait_until(lambda status: not status.problems, _REPORTS_S)
     _run([*host_state.find_program().argv, "status"], say)
     if not is_ready:
@@ -183,7 +196,7 @@ class StepRunner:
         """Raises `RaftctlError` or `OSError`."""
         steps: dict[StepKind, Callable[[], None]] = {
             StepKind.SAVE: self._save,
-            StepKind.UPGRADE: lambda: self._update(with_files=False),
+            StepKind.UPGRADE: self._upgrade,
             StepKind.DETACH: lambda: _detach_primary(self._staged.loaded.nodes[0]),
             StepKind.RELOAD: self._configure,
             StepKind.CONFIGURE: self._configure,
@@ -273,23 +286,11 @@ class StepRunner:
         os.replace(temporary, path)
         sync_directory(os.path.dirname(path))
 
-    def _install_program(self) -> None:
-        program = self._staged.program
-        record = read_record()
-        if not record.is_open:  # only the program changes, and a rollback must not undo an earlier edit
-            record = record.without_previous()
-        write_record(record._replace(is_program_new=True))
-        write_file(program.path, pyz.archive_for(importlib.util.MAGIC_NUMBER), 0o755)
-        if program.path == bootstrap.WRAPPED_FILE and not os.path.lexists(bootstrap.SINGLE_FILE):
-            write_file(
-                bootstrap.SINGLE_FILE, f'#!/bin/sh\nexec {" ".join(program.argv)} "$@"\n'.encode(), 0o755
-            )
-
     def _update(self, *, with_files: bool = True) -> None:
         """Bring the program, the files and the service up to date, by whatever that takes."""
         change = self._staged.change
         if change.installs:
-            self._install_program()
+            host_upgrade.install_program(self._staged.program)
         if with_files:
             self._write_files(self._staged.files)
         if (change.restarts or change.upgrades) and self._is_cut_off():
@@ -299,17 +300,19 @@ class StepRunner:
         if is_running and not self._staged.deployment:
             self._release_restart_lock()
         if change.upgrades or not is_running:
-            overrides = Overrides.of_unit(installed_unit.find_unit(DEFAULT_CONFIG)[1])
-            options = ["--hardened"] if overrides.hardened else []
-            if overrides.run_as:
-                options.append(f"--run-as={overrides.run_as}")
-            self._raftctl("svcinstall", "--now", *options)
+            host_upgrade.install_service(self._raftctl)
             if is_running:
                 self._raftctl("svcrestart")
-            if (record := read_record()).is_program_new:
-                write_record(record._replace(is_program_new=False))
+            host_upgrade.finish()
         if is_running and with_files:
             self._apply()
+
+    def _upgrade(self) -> None:
+        staged = self._staged
+        previous = staged.change.previous
+        in_place = host_upgrade.in_place(staged.program, previous, staged.loaded.service_name, self._raftctl)
+        with in_place if previous else contextlib.nullcontext():
+            self._update(with_files=False)
 
     def _apply(self) -> None:
         try:

@@ -76,6 +76,7 @@ class HostChange(NamedTuple):
     is_foreign: bool = False  # the program is a package's, or is not a single file
     installs: bool = False  # the program would be written
     upgrades: bool = False  # the daemon must restart for another program
+    previous: str = ""  # the file with its program, if it can keep the resources running meanwhile
     applies: bool = False  # `apply` may have something to do
     restarts: bool = False  # and that may include a restart
     has_only_settings: bool = False  # the step for `settings` leaves nothing for `apply`

@@ -41,12 +41,14 @@ class DeployStep(NamedTuple):
     target: str = ""
     is_sole: bool = False
     purpose: str = ""
+    stays: bool = False  # the resources keep running on the host, in a pause
 
     @property
     def cost(self) -> str:
         """The end of the line that announces the step."""
         effect = "an outage unless a standby becomes ready" if self.is_sole else "a switchover"
-        return self.purpose + (f", with {effect}" if self.moves else "")
+        effect = "a short pause of failover, and no interruption" if self.stays else effect
+        return self.purpose + (f", with {effect}" if self.moves or self.stays else "")
 
 
 def check_membership(facts: AllFacts, listed: Sequence[str]) -> None:
@@ -162,7 +164,7 @@ def plan_deployment(facts: AllFacts, changes: AllChanges, deployment: str) -> li
     """Return the steps that deploy the directory with the digest `deployment`.
 
     The active host goes first, so that an addition is tested before a standby depends on it, but restarts
-    last, so that the resources move once. After UPGRADE or CONFIGURE, another host is active, so the
+    last, so that the resources move once. After UPGRADE or CONFIGURE, another host may be active, so the
     rest is only a forecast.
     """
     active = _find_active(facts)
@@ -172,13 +174,18 @@ def plan_deployment(facts: AllFacts, changes: AllChanges, deployment: str) -> li
     has_trial = any(changes[host].has_trial and not facts[host].is_paused for host in active)
     steps = [DeployStep(StepKind.SAVE, tuple(saving))]
     settings = _plan_settings(changes)
-    if (has_trial and any(changes[host].upgrades for host in active)) or (
+    if any(changes[host].upgrades and (has_trial or changes[host].previous) for host in active) or (
         settings and any(each.upgrades for each in changes.values())
     ):
         # An old daemon may not understand the new file, and a restart would skip the trial.
         steps.append(DeployStep(StepKind.START, tuple(stopped)))
         upgrading = [host for host in (*standbys, *active) if changes[host].upgrades]
-        steps += [_restart(StepKind.UPGRADE, host, facts) for host in upgrading]
+        steps += [
+            DeployStep(StepKind.UPGRADE, (host,), stays=True)
+            if changes[host].previous
+            else _restart(StepKind.UPGRADE, host, facts)
+            for host in upgrading
+        ]
         changes = {host: change._replace(upgrades=False) for host, change in changes.items()}
         stopped = []
     first = [

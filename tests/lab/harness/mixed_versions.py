@@ -62,6 +62,15 @@ def pack_versions(directory, *others):
             subprocess.run(pack, cwd=directory, check=True)
 
 
+def pack_previous(directory):
+    """Return the path of OLD. Unlike `pack_versions`, this compiles nothing."""
+    path = os.path.join(directory, OLD)
+    if not os.path.exists(path):
+        source = os.path.join(_check_out(directory, PREVIOUS), "raftctl.py")
+        subprocess.run([sys.executable, source, "pack", "-o", path], check=True)
+    return path
+
+
 def _check_out(directory, version):
     if shutil.which("git") is None:
         raise CannotRun(f"install git, which is needed to check out release {version}")

@@ -68,6 +68,13 @@ MUTANTS = (
     ),
     # --- rolling restarts
     Mutant(
+        "upgrade_disarms_the_watchdog",
+        "observe/restart_recovery.py",
+        "is_noticed or node.watchdog",
+        "is_noticed",
+        ("unit observe/restart_recovery",),
+    ),
+    Mutant(
         "restart_ignores_down_voters",
         "observe/restart_recovery.py",
         "    return len(connected) >= min(voters_needed, len(others))",

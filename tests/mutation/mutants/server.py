@@ -400,6 +400,34 @@ MUTANTS = (
         "False",
         ("unit server/restart_lock",),
     ),
+    Mutant(
+        "node_ends_an_operators_pause",
+        "server/restart_lock.py",
+        'not is_upgrade_pause(status, names.decode(errors="replace"))',
+        "False",
+        ("unit server/restart_lock",),
+    ),
+    Mutant(
+        "node_ends_the_pause_before_the_restart",
+        "server/restart_lock.py",
+        "if before or not is_running:",
+        "if True:",
+        ("unit server/restart_lock",),
+    ),
+    Mutant(
+        "node_ends_the_pause_before_its_first_check",
+        "server/restart_lock.py",
+        "elif awaits_first_check(status):",
+        "elif False:",
+        ("unit server/restart_lock",),
+    ),
+    Mutant(
+        "node_releases_the_lock_in_the_upgrades_pause",
+        "server/restart_lock.py",
+        "obstacle or self._handle.latest.upgrade_pause",
+        "obstacle",
+        ("unit server/restart_lock",),
+    ),
     # --- miscellaneous
     Mutant(
         "regained_quorum_is_rate_limited",

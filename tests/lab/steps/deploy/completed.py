@@ -235,13 +235,13 @@ def undo(site):
 
 
 def upgrade(site):
-    """A cluster of the previous release is adopted and upgraded with one switchover, and gets a fence."""
+    """A cluster of the previous release is adopted and upgraded without an interruption, and gets a fence."""
     site.install_by_hand(program=site.earlier_release())
     site.settle()
     site.run("h1", "raftctl put kept yes")
     site.configure(fence={"run": "/bin/false", "test": "/bin/true"}, monitor=CHECK)
-    with site.client(interruptions=1):
-        site.refuse("--dry-run", "--overwrite", status=0, says=["switchover"])
+    with site.client():
+        site.refuse("--dry-run", "--overwrite", status=0, says=["no interruption"])
         site.deploy("--overwrite")
         _expect_idle(site)
     site.on(HOSTS, "raftctl help deploy", quiet=True)
@@ -447,7 +447,7 @@ def dead_host(site):
 
 
 def skipped(site):
-    """Of three servers, one that has missed an edit takes over last, until its files are the others' again."""
+    """Of three servers, one that has missed an edit takes over last, until it has the others' files."""
 
     def expect_outdated(*hosts):
         def is_reported():
@@ -483,9 +483,7 @@ def skipped(site):
     with site.client(interruptions=1):
         site.deploy("--skip", "h2", says=["h3 leads"])
     site.lab.switch("kill", "h3")
-    site.run(
-        "h1", "until systemctl -q is-active nginx; do sleep 0.2; done"
-    )
+    site.run("h1", "until systemctl -q is-active nginx; do sleep 0.2; done")
     site.lab.switch("boot", "h3")
     with site.client():
         site.deploy()

@@ -131,14 +131,14 @@ def interrupted_restart(site):
 
 
 def interrupted_upgrade(site):
-    """An upgrade is interrupted. With all repetitions, it costs one switchover."""
+    """An upgrade is interrupted. The client never is."""
     old = site.earlier_release()
     site.install_by_hand(program=old)
     for index, way in enumerate(WAYS):
         if index:
             site.on(HOSTS, f"python3 /opt/{old} pack --compile -o {PROGRAM} && raftctl svcinstall")
             site.on(HOSTS, "raftctl svcrestart")
-        with site.client(interruptions=1):
+        with site.client():
             finish_despite(site, way)
         versions = {row["version"] for row in site.status(WITNESS)["members"]}
         expect(versions == {__version__}, f"the hosts run {versions}")

@@ -1,17 +1,29 @@
-"""How `deploy` reads the commands that it runs on a host, and who may read the files that it writes."""
+"""How `deploy` reads the commands that it runs on a host, who may read its files, and when it is done."""
 
+import contextlib
 import os
 import pwd
 import sys
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from support.paths import TOP
 
 from raftctl.cli import output
 from raftctl.cli.deploy import host_steps
-from raftctl.cli.deploy.messages import CONFIG, SiteFile
-from raftctl.util.errors import RaftctlError
+from raftctl.cli.deploy.messages import CONFIG, Conclude, SiteFile
+from raftctl.failover.database.rules import AgentKind, DatabaseRole, UnfitReason
+from raftctl.failover.database.sync_state import SyncMode
+from raftctl.observe.report import (
+    DatabaseRow,
+    MemberReport,
+    MemberRow,
+    ReplicationSummary,
+    StateReply,
+    StatusReply,
+)
+from raftctl.util.errors import RaftctlError, TimedOut
 
 COMMAND = f"""
 import sys
@@ -63,3 +75,33 @@ def test_a_service_whose_user_is_set_in_a_dropin_can_read_a_private_file(tmp_pat
     host_steps.StepRunner(staged, print)._write_file(CONFIG, SiteFile(b"{}"))
     found = (tmp_path / CONFIG).stat()
     assert (found.st_mode & 0o777, found.st_gid) == ((0o600, 0) if has_new_user else (0o640, user.pw_gid))
+
+
+REPLICA = DatabaseRow(DatabaseRole.REPLICA, agent=AgentKind.BUILTIN)
+
+
+@pytest.mark.parametrize(
+    ("mode", "replica", "is_done"),
+    [
+        (SyncMode.SYNCHRONOUS, REPLICA, True),
+        (SyncMode.SYNCHRONOUS, REPLICA._replace(unfit=UnfitReason.NOT_SYNCED), False),
+        (SyncMode.MIXED, REPLICA, False),
+        (SyncMode.MIXED, REPLICA._replace(agent=AgentKind.CUSTOM), True),
+        (SyncMode.MIXED, None, True),
+    ],
+)
+def test_deploy_succeeds_only_once_the_replicas_are_as_synchronous_as_they_can_be(
+    monkeypatch, mode, replica, is_done
+):
+    primary = MemberRow(
+        "h1",
+        report=MemberReport("LEADER", 1, 1, 1, has_workload=False),
+        database=REPLICA._replace(role=DatabaseRole.PRIMARY),
+    )
+    members = primary, MemberRow("h2", database=replica)
+    status = StatusReply(StateReply("LEADER"), members, replication=ReplicationSummary(mode=mode))
+    monkeypatch.setattr(host_steps, "_wait_until", lambda condition, _: condition(status))
+    for name in "_run", "mark_outdated", "host_state":
+        monkeypatch.setattr(host_steps, name, mock.MagicMock())
+    with contextlib.nullcontext() if is_done else pytest.raises(TimedOut):
+        host_steps.conclude(Conclude(("h1",)), print)

@@ -90,6 +90,12 @@ def test_an_upgrade_precedes_an_addition():
     assert steps == ["UPGRADE h1", "UPGRADE h3", "UPGRADE h2 moves", "TRY h2", "APPLY h1 h3"]
 
 
+def test_an_upgrade_in_place_moves_nothing_and_precedes_an_edit():
+    change = RELOAD._replace(upgrades=True)
+    steps = between(deploy(change, h2=change._replace(previous="/usr/local/bin/raftctl")))
+    assert steps == ["UPGRADE h1", "UPGRADE h3", "UPGRADE h2", "TRY h2", "APPLY h1 h3"]
+
+
 def test_a_trial_that_waits_for_a_standbys_copy_is_confirmed():
     change = RELOAD._replace(has_trial=True)
     steps = between(deploy(change, h1=change._replace(ran_before=("web.service",))))
