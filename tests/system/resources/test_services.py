@@ -242,7 +242,8 @@ def test_a_job_that_waited_for_a_failover_starts_after_the_units(tmp_path):
         leader = cluster.leader()
         (standby,) = [host for host in cluster.hosts if host is not leader]
         wait_for(lambda: leader.systemd.state("db.service") == "active", leader.log_text)
-        # The start job stays until the test removes it.
+        wait_for(lambda: "resources: stopped" in standby.log_text(), standby.log_text)
+        # The job stays until the test removes it, and would also hold up that first stop.
         standby.systemd.write("reexec")
         standby.systemd.write("more-db.service", "Job=7")
         state = standby.systemd.directory / "units/db.service"
