@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Callable, TypeVar
 
 POLL_NS = 1_000_000_000
-# Polls are counted instead of time, so that a pause of the whole process is no evidence.
+# Polls are counted instead of time, so that a pause of the whole process does not count as a hang.
 STALL_POLLS = 10
 # Just under the longest request, so that the client still gets the reason.
 _LIMIT_POLLS = 540

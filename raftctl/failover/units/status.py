@@ -154,7 +154,7 @@ class UnitStatus(NamedTuple):
 
     @property
     def is_settled(self) -> bool:
-        """True if the unit is up or down for good, with nothing left over or to be repaired."""
+        """True if the unit has settled as up or down, with nothing left over or to be repaired."""
         is_at_rest = not self.has_job if self.is_active else self.is_down and not self.has_processes
         return is_at_rest and self.load == "loaded"
 

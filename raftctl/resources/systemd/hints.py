@@ -1,7 +1,7 @@
 """Tells from files whether a query of systemd would find anything new, at a hundredth of its cost.
 
 For the sake of journald, systemd keeps a link for each service from its first process until it is down. That
-is no stable interface. So it decides only when to query, and only if raftctl's own service has a link.
+is not a stable interface. So it decides only when to query, and only if raftctl's own service has a link.
 """
 
 from __future__ import annotations
