@@ -274,7 +274,10 @@ def replicate(state: RaftState, leading: LeaderState, now: Instant) -> None:
     """Send each peer the entries it lacks. Called once per `Ready`, so that proposals are batched."""
     if leading.reads.waiting and state.commit_index >= leading.term_start:
         # If one of these voters has just failed, the reads wait for the next heartbeat, which goes to all.
-        start_round(state, leading, now, _fastest_quorum(state, leading))
+        # So does the first round after a commit: a read after a write wakes the watchers on every follower.
+        is_news = state.commit_index > max(leading.committed_at_read, leading.committed_at_heartbeat)
+        leading.committed_at_read = state.commit_index
+        start_round(state, leading, now, leading.progress if is_news else _fastest_quorum(state, leading))
         lease.renew(state, leading, now)  # a single voter is its own quorum
     if state.commit_index > leading.committed_at_heartbeat:
         leading.heartbeat_due = min(leading.heartbeat_due, now.plus(COMMIT_NOTICE_NS))

@@ -49,7 +49,7 @@ class LeaderState:
         self.heartbeat_due = now.plus(heartbeat_ns)  # read rounds do not postpone it
         # `caught_up_index` trails the commit index by one or two heartbeats. Under constant writes, a peer
         # with a slow disk would never reach the commit index itself (dissertation §4.2.1).
-        self.caught_up_index = self.committed_at_heartbeat = term_start
+        self.caught_up_index = self.committed_at_heartbeat = self.committed_at_read = term_start
         self.uncommitted_bytes = 0  # unapplied entries and held proposals
         self.transfer: PendingTransfer | None = None
         self.lease_end = now

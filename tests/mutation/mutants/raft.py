@@ -843,6 +843,13 @@ MUTANTS = (
         ("scenario reads_do_not_delay",),
     ),
     Mutant(
+        "read_announces_a_commit_to_one_follower",
+        "raft/leader.py",
+        "leading.progress if is_news else _fastest_quorum(state, leading)",
+        "_fastest_quorum(state, leading)",
+        ("unit cluster/store/write_cost",),
+    ),
+    Mutant(
         "caught_up_requires_the_commit_index",
         "raft/leader.py",
         "        leading.caught_up_index = leading.committed_at_heartbeat\n",

@@ -126,6 +126,18 @@ def test_read_is_confirmed_by_the_fastest_follower(slow, monkeypatch):
     assert world.nodes[str(address)].instance == peers[1 - slow][0]
 
 
+def test_first_read_after_a_write_tells_both_followers_of_the_commit(monkeypatch):
+    world, leader = three_nodes()
+    while leader.replica.core._state.leading.heartbeat_due != world.instant.plus(50 * MS):
+        world.run(1)
+    world.call(leader, RequestKind.PROPOSE, PUT)
+    sent = counted(monkeypatch, leader, "send")
+    world.call(leader, RequestKind.READ, b"key", 5)
+    assert len(sent) == 2
+    world.call(leader, RequestKind.READ, b"key", 5)
+    assert len(sent) == 3
+
+
 def test_read_falls_back_to_the_other_follower_at_the_next_heartbeat(monkeypatch):
     world, leader = three_nodes()
     world.call(leader, RequestKind.PROPOSE, PUT)
