@@ -10,10 +10,12 @@ from raftctl.config.schema import NodeConfig, Replication
 from raftctl.failover.database.rules import Verb, parse_position
 from raftctl.failover.database.scheduler import VerbRun
 from raftctl.failover.notify.events import Facts
+from raftctl.preflight import hook_check
 from raftctl.preflight.site import Hazard, Manager, Site
 from raftctl.resources.database import builtin
 from raftctl.resources.database.driver import prepare_verb
 from raftctl.resources.process import resolve
+from raftctl.resources.systemd import dropins
 from raftctl.util import cgroups
 from raftctl.util.errors import RaftctlError
 from raftctl.util.progress import bounded_wait
@@ -46,16 +48,23 @@ def check_builtin(site: Site) -> Iterator[str]:
     except RaftctlError as error:
         yield f'"replication": {error}'
         return
-    if not plan.is_prepared and plan.unit in site.units.managed:
-        yield _listed(plan.unit).text
+    if not plan.is_prepared and (hazard := _find_standby_stop(site, plan.unit)):
+        yield hazard.text
 
 
-def _listed(unit: str) -> Hazard:
-    return Hazard(
-        "listed",
-        f'"services" manages {unit}, the database of "replication", so no replica could run',
-        'remove it, or the unit that it is a part of, from "services"',
-    )
+def _find_standby_stop(site: Site, unit: str) -> Hazard | None:
+    """Return what would keep the database's `unit` from running on a standby."""
+    effect = f'{unit}, the database of "replication", so no replica could run'
+    if unit in site.units.managed:
+        hint = 'remove it, or the unit that it is a part of, from "services"'
+        return Hazard("listed", f'"services" manages {effect}', hint)
+    node = site.node
+    readable = [node.scripts[index] for index in site.items.scripts]
+    events = tuple(each for each in node.events if each in readable)
+    guarded = hook_check.find_guarded(site.service, node._replace(events=events))
+    if unit in dropins.find_managed(node.service_name, guarded, lookup=site.units.query):
+        return Hazard("hooks", f"the hooks start and stop {effect}", "remove those commands from the hooks")
+    return None
 
 
 def check_unit(site: Site) -> Iterator[Hazard]:
@@ -67,8 +76,8 @@ def check_unit(site: Site) -> Iterator[Hazard]:
     own = f"{node.service_name}.service"
     if unit in ("", own):
         return
-    if unit in site.units.managed:
-        yield _listed(unit)
+    if hazard := _find_standby_stop(site, unit):
+        yield hazard
         return
     later = site.units.query([unit])[unit].before
     # Debian orders a PostgreSQL cluster before postgresql.service, which may have the line instead.

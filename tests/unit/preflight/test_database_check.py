@@ -12,7 +12,8 @@ from raftctl.config.schema import Config, Replication
 from raftctl.failover.model import Script
 from raftctl.failover.units.status import UnitStatus
 from raftctl.preflight import database_check, rules
-from raftctl.preflight.site import Manager, Service
+from raftctl.preflight.site import Manager, Service, make_site
+from raftctl.resources.database import builtin
 from raftctl.util import cgroups, progress
 from raftctl.util.quantities import SECOND
 
@@ -29,6 +30,12 @@ def server(tmp_path):
     return node([], 0, str(tmp_path))._replace(
         service_name="raftctl", replication=Replication(Script((str(agent),), SECOND))
     )
+
+
+def site_of_root(server, units, monkeypatch):
+    monkeypatch.setattr(Service, "is_root", True)
+    loaded = Config(server.path, False, (server,), None, "info", server.service_name, "", "root")
+    return make_site(Service(loaded, "root", Manager.SYSTEM, None), server)._replace(units=units)
 
 
 @pytest.mark.parametrize(
@@ -73,8 +80,24 @@ def test_p10_a_database_that_is_listed_or_stops_before_raftctl_is_refused(
         managed=managed,
         query=lambda names: {name: UnitStatus(before=tuple(before.get(name, ()))) for name in names},
     )
-    site = SimpleNamespace(node=server, service=SimpleNamespace(is_root=True), units=units)
+    site = site_of_root(server, units, monkeypatch)
     assert [hazard.subject for hazard in database_check.check_unit(site)] == subjects
+
+
+@pytest.mark.parametrize(("unit", "count"), [(UNIT, 1), ("postgresql", 1), ("app", 0)])
+def test_p10_hooks_that_start_and_stop_the_database_are_refused(server, monkeypatch, unit, count):
+    verbs = {"leader": "start", "follower": "stop"}
+    events = tuple((name, Script(("/bin/systemctl", verbs[name], unit), SECOND)) for name in verbs)
+    server = server._replace(events=events, replication=server.replication._replace(is_builtin=True))
+    statuses = {UNIT: UnitStatus(before=(OWN,)), "postgresql.service": UnitStatus(members=(UNIT,))}
+    units = SimpleNamespace(managed=[], query=lambda names: {n: statuses.get(n, UnitStatus()) for n in names})
+    monkeypatch.setattr(database_check, "_find_unit", lambda *_: UNIT)
+    monkeypatch.setattr(builtin, "examine", lambda _: SimpleNamespace(is_prepared=False, unit=UNIT))
+    site = site_of_root(server, units, monkeypatch)
+    assert len(list(database_check.check_builtin(site))) == count
+    assert [hazard.subject for hazard in database_check.check_unit(site)] == ["hooks"] * count
+    # An edit may be moving the scripts off a file system that hangs.
+    assert not list(database_check.check_unit(site._replace(items=site.items._replace(scripts=()))))
 
 
 def test_a_slow_agent_is_not_taken_for_a_hung_file_system(server, monkeypatch):
