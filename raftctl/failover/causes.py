@@ -97,7 +97,7 @@ _TEXTS = {
     Reason.QUORUM_LOST: "{host} lost its quorum",
     Reason.CRASHED: "raftctl crashed or hung{on}",
     Reason.DAEMON_STOPPED: "raftctl stopped{on}",
-    Reason.PLANNED_RESTART: "raftctl restarted{on} by svcrestart or apply",
+    Reason.PLANNED_RESTART: "planned restart{on} by svcrestart or apply",
     Reason.HOST_REBOOT: "reboot of {host}",
     Reason.HOST_SHUTDOWN: "shutdown of {host}",
     Reason.TRANSFER: "transfer by {subject}",
