@@ -19,12 +19,20 @@ if TYPE_CHECKING:
 
 # What a fault may add to a verb: more than a poll's interval, or more than its timeout.
 _SLOW_MS = (300, 1500, 7000)
+_PROMPT = ("promote", "demote", "_fail_demotion")
 
 
 def _find_source(database: Database, address: str) -> tuple[Database, Network]:
     name = address.removesuffix(SECOND_SUFFIX)
     source = next(host for host in database.world.hosts if host.name == name).database
     return source, Network.FIRST if name == address else Network.SECOND
+
+
+def _fail_demotion(database: Database) -> Steps:
+    database.fails_demotion = False
+    yield database.rng.between(0, database.rng.choice((10, 10, 300)) * MILLISECOND)
+    database.ledger.count("a failed demotion")
+    raise VerbFailed("the agent was killed")
 
 
 def choose_verb(database: Database, argv: Sequence[str], environment: Mapping[str, str]) -> Steps:
@@ -54,6 +62,8 @@ def choose_verb(database: Database, argv: Sequence[str], environment: Mapping[st
     if argv[1] == "promote":
         database.world.applications.check_start(database.host)
         return database.promote(promotion)
+    if argv[1] == "demote" and database.fails_demotion and database.is_primary:
+        return _fail_demotion(database)
     if argv[1] == "demote":
         return database.demote(is_planned=bool(environment["RAFTCTL_PLANNED"]))
     assert argv[1] == "position"
@@ -69,7 +79,7 @@ class AgentProcess:
         self._on_end = on_end
         rng = database.rng
         # The contract does not let `demote` be slow to end the writes, and `promote` connects at once.
-        is_slow = database.world.now < database.slow_until and steps.__name__ not in ("promote", "demote")
+        is_slow = database.world.now < database.slow_until and steps.__name__ not in _PROMPT
         database.world.after(
             rng.between(0, (rng.choice(_SLOW_MS) if is_slow else 10) * MILLISECOND), self._step
         )

@@ -123,6 +123,15 @@ def _fail_promotion(world: World, rng: Rng, database: Database) -> None:
         world.transfers.request(leader, "")
 
 
+def _fail_demotion(world: World, rng: Rng, database: Database) -> None:
+    """Let the next `demote` fail, in a switchover or in a partition."""
+    database.fails_demotion = True
+    if database.host.process and rng.chance(0.5):
+        world.transfers.request(database.host.process, "")
+    else:
+        _cut_off(world, rng, database)
+
+
 def _upgrade_agent(world: World, rng: Rng) -> None:
     for database in world.replication.databases:
         database.has_old_agent = False
@@ -290,6 +299,7 @@ INJECTORS: dict[str, Injector] = {
     "misconfigure_database": _on(_for_a_while("misconfigured_until", 3000, 12_000), primary_share=0.9),
     "large_value": _on(_write_large_value, primary_share=1.0),
     "fail_promotion": _on(_fail_promotion, primary_share=0.0),
+    "fail_demotion": _on(_fail_demotion, primary_share=1.0),
     "rebuild": _on(_rebuild, primary_share=0.1),
     "restore": _on(_restore, primary_share=0.0),
     "upgrade_agents": _upgrade_agent,

@@ -69,6 +69,7 @@ class Database:
         self.busy_until = self.misconfigured_until = 0  # a new setting takes effect late, or not at all
         self.lag_ns = 0
         self.refuses_promotion = False  # once
+        self.fails_demotion = False  # once, and only for the supervisor
         self.next_transfer_ns = 0  # the next write is a large value
         self.restored = ""  # its history while it is restored from a backup, or being restored
         self.is_too_old = False  # its source has dropped the part of the log that it needs next

@@ -38,6 +38,7 @@ class Keeper:
         self._halt: Iterator[int] | None = None  # `keep_promise`
         self.is_killed = False  # and not yet restarted
         self.excuse = ""  # why it may break the promise in the terms
+        self._stopped: tuple[int, int] | None = None  # the times for which it has last acted
         self._spare_until_ns = 0
         self._author: object = None  # stands for the PID in the terms
         self.stalled_until = 0
@@ -112,7 +113,7 @@ class Keeper:
 
     def lose_power(self) -> None:
         self._terms = Terms()
-        self._script = self._job = self._halt = None
+        self._script = self._job = self._halt = self._stopped = None
 
     def _resume(self, script: Iterator[int], wake_at_ns: int) -> None:
         host = self._host
@@ -146,7 +147,6 @@ class Keeper:
     def _run(self) -> Iterator[int]:
         """Yield each nap. To save events, this ends where the script would only wait for other terms."""
         yield self._rng.between(0, 4 * self._poll_ns)
-        stopped = None
         while (terms := self._terms).is_in_force:
             times = terms.lease_end_ns, terms.silent_at_ns
             if (calm_ns := min(times) - self._now_ns) > self._poll_ns:
@@ -155,8 +155,8 @@ class Keeper:
                 yield min(terms.stop_at_ns - self._now_ns, self._poll_ns)
             elif self._host.flag is FlagState.DETACHED:
                 return
-            elif times != stopped:
-                stopped = times
+            elif times != self._stopped:
+                self._stopped = times
                 self._check_need()
                 self._world.announce(self._host.name, "systemd enforces the lease")
                 self._terms = terms._replace(has_expired=True)
@@ -228,11 +228,18 @@ class Keeper:
         hooks = self._terms.hooks
         return bool(hooks and hooks.units) and self._now_ns >= self._terms.lease_end_ns + hooks.kill_after_ns
 
+    @property
+    def _has_demote_failed(self) -> bool:
+        run = self._host.supervisor.parts.resources.controller._run
+        return any(each.name == DATABASE for each in run.failed_to_stop)
+
     def _check_need(self) -> None:
         """Check that the keeper does not go ahead of a supervisor that has been running all along."""
         host = self._host
         was_away = host.is_halted or host.resumed_at or not host.supervisor_alive
-        if not was_away and self._now_ns < self._terms.kill_at_ns and not self._are_hook_units_late:
+        if was_away or self._has_demote_failed:
+            return
+        if self._now_ns < self._terms.kill_at_ns and not self._are_hook_units_late:
             self._world.fail("P6.4: the keeper stops the units of a live supervisor", host.name)
 
     def _stop_in_order(self) -> Iterator[int]:

@@ -209,12 +209,15 @@ class Ledger:
         is_unnoticed = is_stray and (
             self._is_troubled(host) or not self._answers(database) or host.is_stopping
         )
+        # No other host starts after a failed stop that is committed, so the retry may take its time (P6.11).
+        is_blocking = self.tenure and self.tenure.record in world.applications.failed_records
+        is_blocking = is_blocking and self.tenure.database is database
         if (
             not database.is_primary
             or database.is_asleep
             or (process and process.has_lease)
             or host.emergency.resources
-            or (is_paused or is_unnoticed or self.tenure is None)
+            or (is_paused or is_unnoticed or is_blocking or self.tenure is None)
         ):
             self._entitled_at[database] = world.now
         elif world.now - self._entitled_at.get(database, 0) > host.takeover_delay + _STRAY_NS * is_stray:

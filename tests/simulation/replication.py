@@ -161,7 +161,7 @@ class Replication:
         for each in self.databases:
             each.hung_until = each.cut_until = each.full_until = each.lag_ns = 0
             each.busy_until = each.misconfigured_until = each.next_transfer_ns = 0
-            each.refuses_promotion = False
+            each.refuses_promotion = each.fails_demotion = False
             each.slow_until = min(each.slow_until, now)
 
     def must_converge(self, follow_advice: Callable[[World], None]) -> None:

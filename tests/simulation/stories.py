@@ -420,6 +420,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "the agent is replaced with an old one on HOST": _downgrade_agent,
     "the agent is upgraded on HOST": lambda host: setattr(host.database, "has_old_agent", False),
     "the next promote fails on HOST": lambda host: setattr(host.database, "refuses_promotion", True),
+    "the next demote fails on HOST": lambda host: setattr(host.database, "fails_demotion", True),
     "a value that needs N s to replicate is written on HOST": lambda host, ns: setattr(
         host.database, "next_transfer_ns", ns
     ),

@@ -6,7 +6,8 @@ killed or frozen before a successor's takeover delay ends, even if no process of
 instruction.
 
 1. The supervisor writes the terms before it starts or adopts a unit, and withdraws them only after the units
-   have stopped, have failed to stop, or were detached for a pause.
+   have stopped, have failed to stop, or were detached for a pause. A database whose `demote` has failed
+   stays in them, and is left to the keeper, until the cluster has committed that failure.
 2. The node writes the end of its lease, before it sends anything that releases it. While the lease lasts no
    other host can start, so a stall of the supervisor alone, or a slow stop, is none of the keeper's business.
 3. Once the lease has ended, the supervisor stops the units itself. It keeps the keeper waiting by moving
@@ -69,6 +70,7 @@ class LeasedUnits(NamedTuple):
     for each to be killed, frozen or demoted. `are_frozen`: all are frozen, and so are the hook units.
     `hooks` has neither parts nor a `pid` yet, and `are_hook_units_halted` is like `are_halted`.
     If it `is_stopping`, the promise in the terms stays, even one that an earlier supervisor has made.
+    If it `needs_keeper`, that acts as soon as the lease has ended, as for a silent supervisor.
     """
 
     names: tuple[str, ...]
@@ -79,6 +81,7 @@ class LeasedUnits(NamedTuple):
     are_hook_units_halted: bool = True
     promise: PromiseTerms | None = None
     is_stopping: bool = False
+    needs_keeper: bool = False
 
 
 class Terms(NamedTuple):
@@ -163,6 +166,8 @@ def renew(
     )
     if lease_ns:
         return terms._replace(silent_at_ns=now_ns + _after_stop_ns(terms))
+    if units.needs_keeper:
+        return terms
     if units.are_frozen:
         return terms._replace(silent_at_ns=now_ns + FROZEN_PATIENCE_NS)
     # `after-stop` counts its own deadline from its start, which may be seconds after the end of the lease.

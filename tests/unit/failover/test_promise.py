@@ -4,7 +4,8 @@ import pytest
 from support.in_memory.controller import COMMANDS, Host
 
 from raftctl.config import schema
-from raftctl.failover import model, promise
+from raftctl.failover import follower_hook, model, promise
+from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import DATABASE, Kind, PromiseChecked, Resource, Script, State
 from raftctl.failover.promise import SHORTEST_NS, WITHDRAWN_NS
 from raftctl.failover.units.keeper_terms import PromiseTerms, Terms, renew
@@ -137,3 +138,44 @@ def test_p6_under_a_promise_demote_does_not_wait_for_the_vip():
     host = serve()
     host.demote(lease=False)
     assert host.take() == [f"stop {VIP.name}", f"stop {DATABASE}"]
+
+
+def fail_demote(*, lease):
+    host = serve()
+    host.demote(lease=lease)
+    host.complete(VIP)
+    host.complete(PRIMARY, Cause(Reason.STOP_FAILED, DATABASE, "the agent was killed"))
+    assert host.report.state is State.STOP_FAILED
+    return host
+
+
+def terms_of(host, now_ns=0, lease_ns=0):
+    return renew(Terms(promise=TERMS), now_ns, lease_ns, host.controller.leased_units, {})
+
+
+def test_p6_the_keeper_repeats_a_failed_demote_as_soon_as_the_lease_has_ended():
+    terms = terms_of(fail_demote(lease=False), now_ns=SECOND)
+    assert (terms.groups, terms.promise) == (((DATABASE,),), TERMS)
+    assert terms.stop_at_ns == terms.lease_end_ns + terms.patience_ns
+    assert terms_of(fail_demote(lease=True), lease_ns=SECOND).stop_at_ns > SECOND
+
+
+@pytest.mark.parametrize("cause", ["commit", "pause", "emergency"])
+def test_p6_the_keeper_spares_a_database_that_has_failed_to_stop_after_a(cause):
+    host = fail_demote(lease=False)
+    if cause == "commit":
+        host.see(last_record=host.report.record, last_stop_failed=True)
+    elif cause == "pause":
+        host.see(pause_index=20, paused=True)
+    else:
+        host.post(model.Emergency((PRIMARY, VIP), 1.0, 1))
+    assert not terms_of(host).is_in_force
+
+
+def test_p6_a_failed_demote_does_not_make_the_keeper_kill_a_supervisor_that_runs_the_follower_hook():
+    host = serve(PRIMARY, HOOKS, follower=model.FollowerHook(follower_hook.identify(HOOKS.stop)))
+    host.demote(lease=False)
+    host.wait(3)
+    host.complete(PRIMARY, Cause(Reason.STOP_FAILED, DATABASE, "the agent was killed"))
+    terms = terms_of(host, now_ns=SECOND)
+    assert terms.hooks and terms.groups == ((DATABASE,),) and terms.silent_at_ns > SECOND
