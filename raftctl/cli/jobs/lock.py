@@ -42,7 +42,7 @@ def run(options: argparse.Namespace) -> int:
         lock = Lock(cluster, options.name, round(options.ttl * 1000))
         unused: list[Enforcer] = []
 
-        def prepare() -> None:
+        def prepare(*, is_held: bool = False) -> None:
             """Have an enforcer ready. Forking it during the wait shortens the handover."""
             if unused and unused[0].wait(0):  # it was killed
                 unused.pop().finish()
@@ -51,13 +51,14 @@ def run(options: argparse.Namespace) -> int:
                 try:
                     unused.append(Enforcer(options.cmd, lock.name, lock.record))
                 except OSError as error:
-                    raise JobError(f"cannot fork: {reason(error)}") from None
+                    if is_held:  # a waiter tries again, because the holder may be using up a process limit
+                        raise JobError(f"cannot fork: {reason(error)}") from None
 
         try:
             if not lock.acquire(0 if options.nonblock else options.wait, prepare):
                 status: int = options.conflict_exit_code
                 return status
-            prepare()
+            prepare(is_held=True)
             cluster.close()  # see `renew`
             return _run_command(lock, unused.pop(), options.cmd[0])
         finally:

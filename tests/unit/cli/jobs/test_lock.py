@@ -253,6 +253,19 @@ def test_failed_fork_releases_the_lock(cluster, monkeypatch, where):
     assert cluster.revision and cluster.item is None
 
 
+def test_waiter_that_cannot_fork_in_advance_goes_on_waiting_and_forks_under_the_lock(cluster, monkeypatch):
+    def fork_unless_held(*_):
+        if common.decode(LockRecord, cluster.item).id == OTHER.id:
+            raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))  # the holder uses up a process limit
+        return types.SimpleNamespace()
+
+    cluster.store(common.encode(OTHER))
+    monkeypatch.setattr(lock, "Enforcer", fork_unless_held)
+    monkeypatch.setattr(lock, "_run_command", lambda *_: 42)
+    assert run("-w", "1", "-E", "7") == 7
+    assert run() == 42
+
+
 def test_a_mistyped_command_takes_no_lock(cluster):
     with pytest.raises(JobError) as raised:
         lock.run(parse("lock", ["lock", "job", "--", "no-such-command"]))
