@@ -130,7 +130,7 @@ def test_first_read_after_a_write_tells_both_followers_of_the_commit(monkeypatch
     world, leader = three_nodes()
     while leader.replica.core._state.leading.heartbeat_due != world.instant.plus(50 * MS):
         world.run(1)
-    world.call(leader, RequestKind.PROPOSE, PUT)
+    assert world.call(leader, RequestKind.PROPOSE, PUT, 20)
     sent = counted(monkeypatch, leader, "send")
     world.call(leader, RequestKind.READ, b"key", 5)
     assert len(sent) == 2

@@ -706,6 +706,14 @@ def test_p10_a_cleanup_before_the_first_poll_does_not_pass_for_an_older_agent():
     assert database.report.sync.mode is SyncMode.SYNCHRONOUS
 
 
+def test_a_replica_follows_again_if_it_gets_its_name_while_it_starts_to_follow():
+    database = Database("replica new 200", LocalData("p2"), SERVING)
+    assert database.take()[-1] == "follow"
+    database.see(SERVING._replace(name="a"))
+    database.end()
+    assert (database.take(), database.scheduler.running.replicas) == (["follow"], ("a",))
+
+
 def test_a_replica_follows_again_when_it_gets_or_loses_its_name():
     database = Database("replica new 200", LocalData("p2"), SERVING)
     database.end()
