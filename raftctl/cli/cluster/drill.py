@@ -27,12 +27,11 @@ from raftctl.cli.jobs.lock import Lock
 from raftctl.cli.waiting import retry
 from raftctl.failover.notify.history_entry import HistoryEntry, HistoryEvent
 from raftctl.kv.locks import DRILL_LOCK, DRILL_TTL_MS
-from raftctl.net.protocol import MAX_HISTORY_ENTRIES, CommandError
+from raftctl.net.protocol import MAX_HISTORY_ENTRIES
 from raftctl.observe import drill as rules
 from raftctl.observe.problems import ProblemCode, ProblemReport
 from raftctl.observe.report import PROOF_S, MemberRow, StatusReply
 from raftctl.observe.summary import counted
-from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import OutcomeUnknown, RaftctlError, TimedOut, full_text, not_none
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.quantities import render_age
@@ -142,14 +141,7 @@ class _Drill:
         return self._conclude(failure, route[-1])
 
     def _test_fences(self, standbys: Sequence[MemberRow]) -> None:
-        try:
-            reply = self._daemon.call(actions.FENCE_TEST, Empty(), min(self._timeout_s, LONGEST_REPLY_S))
-        except CommandError as error:
-            if error.code is not ErrorCode.UNKNOWN_ACTION:
-                raise
-            raise RaftctlError(
-                "this host's daemon is too old for a drill; see: raftctl help upgrade"
-            ) from None
+        reply = self._daemon.call(actions.FENCE_TEST, Empty(), min(self._timeout_s, LONGEST_REPLY_S))
         status = self._status()
         _refuse_beside(rules.find_problems(status, standbys, standbys))
         for line in _describe_fences(status, reply.servers):

@@ -118,8 +118,6 @@ class UnitStatus(NamedTuple):
     cgroup: str = ""
     has_restart_policy: bool = False
     """Restart= is set, so systemd may restart the unit by itself."""
-    is_persistent: bool = False
-    """This timer has Persistent=true."""
     was_tried: bool = False
     """systemd has tested the unit's conditions. Some versions count a skipped start against the limit."""
 
