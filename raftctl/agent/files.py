@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 from typing import Protocol
@@ -92,8 +91,3 @@ def describe_stale(service: str) -> str:
 def render_stale_drop_in(path: str, service: str, topic: str) -> str:
     """Return what keeps a copy stopped. Another unit could start one that is only disabled."""
     return f"{describe_stale(service)}; see: raftctl help {topic}\n[Unit]\nConditionPathExists=!{path}\n"
-
-
-def remove_file(path: str) -> None:
-    with contextlib.suppress(FileNotFoundError):
-        os.remove(path)

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 
 from raftctl.agent import programs
-from raftctl.agent.files import read_text, remove_file, update
+from raftctl.agent.files import read_text, update
 from raftctl.postgres import rules, site_rules
 from raftctl.postgres.checks import find_hba_file
 from raftctl.postgres.inspection import find_unheard
@@ -22,6 +22,7 @@ from raftctl.postgres.restarts import read_setting
 from raftctl.postgres.server import PgServer
 from raftctl.postgres.site_rules import SiteTexts
 from raftctl.util.errors import UsageError
+from raftctl.util.fs import remove_file
 
 # A trial must not disturb the real server, nor need as much memory.
 _TRIAL = (

@@ -18,7 +18,7 @@ from raftctl.redis import checks, layout, rules, setup
 from raftctl.redis.inspection import RedisInspector
 from raftctl.redis.server import LONG_S, READ_ONLY, RedisServer, read_conf_password
 from raftctl.util.errors import RaftctlError, not_none
-from raftctl.util.fs import sync_directory
+from raftctl.util.fs import remove_file, sync_directory
 
 COPIES = "/var/backups"
 
@@ -73,8 +73,8 @@ class RedisAgent(DatabaseAgent):
                 return damaged
         partial = f"{COPIES}/redis.partial"
         with contextlib.ExitStack() as cleanup:
-            cleanup.callback(files.remove_file, partial)
-            files.remove_file(partial)
+            cleanup.callback(remove_file, partial)
+            remove_file(partial)
             with self._as_user():
                 server.ask(*READ_ONLY)
                 size = int(server.read_info().get("aof_current_size", 0))

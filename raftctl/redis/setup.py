@@ -21,6 +21,7 @@ from raftctl.redis.connection import ReplyError
 from raftctl.redis.layout import RedisSite
 from raftctl.redis.server import LONG_S, READ_ONLY, read_conf_password
 from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.fs import remove_file
 from raftctl.util.installation import read_resource
 
 # What `Farewell.AS_BEFORE` restores. The append-only file stays, as it may have the only copy of a write.
@@ -228,7 +229,7 @@ class RedisSetup:
             self._server = checks.open_server(self._site._replace(socket=""), self._wanted)
 
     def _start_stale(self) -> None:
-        files.remove_file(self._site.stale_drop_in)
+        remove_file(self._site.stale_drop_in)
         systemctl("daemon-reload")
         self._start("start")
 
@@ -270,7 +271,7 @@ class RedisSetup:
             if must_stop:
                 systemctl("stop", site.unit)
         for path in layout.RECIPE_AGENT, site.applied_file, site.drop_in, layout.TRIM_SCRIPT:
-            files.remove_file(path)
+            remove_file(path)
         systemctl("daemon-reload")
         programs.run("sync", "--file-system", "/etc")
         if not (must_stop or checks.is_running(site)):

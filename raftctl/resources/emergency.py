@@ -11,7 +11,6 @@ marker with that number in its data directory instead, and `read` then treats th
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import threading
@@ -24,7 +23,7 @@ from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import guards
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError
-from raftctl.util.fs import make_parents, reason, write_atomic
+from raftctl.util.fs import make_parents, reason, remove_file, write_atomic
 from raftctl.util.quantities import SECOND
 
 POLL_NS = 2 * SECOND
@@ -70,8 +69,7 @@ def write(data_dir: str, emergency: Emergency) -> None:
 
 def delete(data_dir: str) -> None:
     """Delete the file if it exists. Raises `OSError`."""
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(path_of(data_dir))
+    remove_file(path_of(data_dir))
 
 
 class EmergencyFile:

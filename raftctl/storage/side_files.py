@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import json
 import logging
@@ -15,7 +14,7 @@ from raftctl.storage.disk_io import SYSTEM, DataFileError, Files, disk_fault, gu
 from raftctl.util import codec
 from raftctl.util.addresses import parse
 from raftctl.util.errors import RaftctlError
-from raftctl.util.fs import reason, sync_directory, write_atomic
+from raftctl.util.fs import reason, remove_file, sync_directory, write_atomic
 
 _log = logging.getLogger(__name__)
 
@@ -186,9 +185,7 @@ class DrainMarker:
             if is_on:
                 write_atomic(self._path, b"")
             elif self.is_on:
-                # An operator may have removed it by hand, which has the same effect.
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(self._path)
+                remove_file(self._path)  # an operator may have done that by hand, with the same effect
                 sync_directory(os.path.dirname(self._path))
             self.is_on = is_on
 

@@ -193,6 +193,14 @@ def write_atomic(
             raise
 
 
+def remove_file(path: str) -> None:
+    """Remove `path`, if it exists."""
+    try:
+        os.unlink(path)
+    except FileNotFoundError:
+        pass
+
+
 def make_directory(path: str, mode: int, owner: int = -1) -> None:
     """Create a directory with `mode`, regardless of the umask, and the uid `owner` (-1: the caller).
 

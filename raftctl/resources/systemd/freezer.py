@@ -14,6 +14,7 @@ import os
 import signal
 
 from raftctl.util import cgroups
+from raftctl.util.fs import is_below
 
 ROOT = "/sys/fs/cgroup"
 _CHILD = "raftctl-frozen"
@@ -59,7 +60,7 @@ def is_outside(pid: int, cgroup: str) -> bool:
         place = cgroups.read_paths(pid).get(cgroups.UNIFIED, cgroup)
     except OSError:
         return False
-    return not f"{place}/".startswith(f"{cgroup}/")
+    return not is_below(place, [cgroup])
 
 
 def find_frozen(cgroup: str) -> list[int]:

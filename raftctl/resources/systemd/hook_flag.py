@@ -18,7 +18,6 @@ its socket behind, so a blocked host removes it at the exit.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shlex
 
@@ -27,7 +26,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.hook_units import has_both_hooks
 from raftctl.util import cgroups
-from raftctl.util.fs import reason
+from raftctl.util.fs import reason, remove_file
 
 MARK = "# The hooks start and stop this unit. On a standby, systemd skips it.\n"
 _BODY = """\
@@ -80,11 +79,11 @@ def set_emergency(node: NodeConfig, *, is_on: bool) -> None:
     if is_on and has_both_hooks(node):
         _allow(flag, block)
     elif has_both_hooks(node):
-        _remove(flag)
+        remove_file(flag)
 
 
 def _allow(flag: str, block: str) -> None:
-    _remove(block)
+    remove_file(block)
     os.close(os.open(flag, os.O_WRONLY | os.O_CREAT, 0o644))
 
 
@@ -107,10 +106,10 @@ class HookFlag:
             return ""
         try:
             if is_blocked:
-                _remove(f"{self._block}.new")
+                remove_file(f"{self._block}.new")
                 os.symlink(f"/proc/{os.getpid()}", f"{self._block}.new")
                 os.rename(f"{self._block}.new", self._block)
-                _remove(self._flag)
+                remove_file(self._flag)
             else:
                 _allow(self._flag, self._block)
         except OSError as error:
@@ -121,7 +120,7 @@ class HookFlag:
         """Call once the node has exited."""
         try:
             if self._is_owner and os.path.islink(self._block):
-                _remove(locate.command_socket(self._node))
+                remove_file(locate.command_socket(self._node))
         except OSError as error:
             return _describe(error)
         return ""
@@ -129,8 +128,3 @@ class HookFlag:
 
 def _describe(error: OSError) -> str:
     return f"cannot guard the units of the hooks: {error.filename}: {reason(error)}"
-
-
-def _remove(path: str) -> None:
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(path)

@@ -90,7 +90,7 @@ MUTANTS = (
     Mutant(
         "redis_save_leaves_a_partial_copy",
         "redis/main.py",
-        "cleanup.callback(files.remove_file, partial)",
+        "cleanup.callback(remove_file, partial)",
         "pass",
         _FAILOVER,
     ),
