@@ -94,10 +94,6 @@ class Replication(NamedTuple):
     is_builtin: bool = False
     """`agent` only names an agent in this program, so it is not among the scripts."""
 
-    @property
-    def builtin(self) -> AgentLayout | None:
-        return builtin_agents.layout_of(self.agent.argv) if self.is_builtin else None
-
 
 class NodeConfig(NamedTuple):
     """The configuration of one node. Paths are absolute. A field's default is the default of its key.
@@ -171,6 +167,17 @@ class NodeConfig(NamedTuple):
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
         """All scripts with their names, in the order of `KEYS`. The trust check sees only these."""
         return tuple(pair for key in FIELDS for pair in key.list_scripts(self))
+
+    @property
+    def agent_layout(self) -> AgentLayout | None:
+        """The layout of the database's agent, if that is built in."""
+        found = self.replication
+        return builtin_agents.layout_of(found.agent.argv) if found and found.is_builtin else None
+
+    @property
+    def listed_peers(self) -> list[Address]:
+        """The other nodes in "clusterNodes" and "join"."""
+        return [each for each in (*self.cluster_nodes, self.join) if each and each != self.address]
 
     @property
     def fence_timeout_ns(self) -> int:

@@ -92,7 +92,7 @@ def check_unit(site: Site) -> Iterator[Hazard]:
 
 def _find_unit(node: NodeConfig, replication: Replication) -> str:
     """Return the system service of the process that `position` names, or "" if there is no evidence."""
-    if layout := replication.builtin:
+    if layout := node.agent_layout:
         prepared = layout.read_site()
         return prepared.unit if prepared else ""
     script, environment, _ = prepare_verb(node, replication.agent, Facts(), VerbRun(Verb.POSITION))

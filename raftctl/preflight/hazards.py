@@ -112,8 +112,7 @@ def has_cluster_run(node: NodeConfig) -> bool:
     never run or is among them.
     """
     has_run = has_host_run(node)
-    others = [each for each in (*node.cluster_nodes, node.join) if each and each != node.address]
-    asked = [*others, node.address] if has_run else others
+    asked = [*node.listed_peers, node.address] if has_run else node.listed_peers
     results = probe(asked, node.address, node.secrets, _PROBE_S, read_second_routes(node))
     if has_run and results[str(node.address)].hello is None:
         return True

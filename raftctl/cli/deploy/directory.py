@@ -49,7 +49,7 @@ class SiteDirectory(NamedTuple):
 
 
 def read_directory(path: str, added: dict[str, SiteFile] | None = None) -> SiteDirectory:
-    """Read the directory as if it had the file with that `password`, if given. Raises `UsageError`."""
+    """Read the directory as if it also had the files `added`. Raises `UsageError`."""
     config = os.path.join(path, CONFIG)
     if not os.path.isfile(config):
         raise UsageError(f"{config}: no such file; give a directory that has one; see: raftctl help deploy")
@@ -88,8 +88,7 @@ def read_directory(path: str, added: dict[str, SiteFile] | None = None) -> SiteD
 
 def list_settings_files(node: NodeConfig) -> list[str]:
     """Return the names in /etc/raftctl that the settings of the node's database may have."""
-    layout = node.replication.builtin if node.replication else None
-    names = layout.SETTINGS_FILES if layout else ()
+    names = node.agent_layout.SETTINGS_FILES if node.agent_layout else ()
     return [*names, *(f"{_HOSTS}{node.address.host}/{name}" for name in names)]
 
 
@@ -98,7 +97,7 @@ def is_private(path: str) -> bool:
 
 
 def _lacks_password(node: NodeConfig, files: dict[str, SiteFile]) -> str:
-    layout = node.replication.builtin if node.replication else None
+    layout = node.agent_layout
     return layout.AGENT if layout and not {layout.PASSWORD_FILE, layout.AGENT} & files.keys() else ""
 
 

@@ -120,7 +120,7 @@ def _add_database(change: HostChange, node: NodeConfig, status: StatusReply | No
             'removing "replication" needs this release running on every server',
             hint="deploy once with the key",
         )
-    if not database_setup.uses_builtin(node):
+    if not node.agent_layout:
         return change
     plan = builtin.examine(node)
     settings = database_settings.plan(node, status)

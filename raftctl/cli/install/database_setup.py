@@ -35,17 +35,13 @@ class DatabaseStep(NamedTuple):
     run: Callable[[], None]
 
 
-def uses_builtin(node: NodeConfig) -> bool:
-    return bool(node.replication and node.replication.is_builtin)
-
-
 def plan(node: NodeConfig, status: StatusReply | None = None) -> DatabaseStep | None:
     """Return what the file calls for, apart from `is_removed`. Needs root; raises `RaftctlError`."""
     if is_abandoned(node) and not (status and is_running_builtin(status)):
         return DatabaseStep(
             (describe(Farewell.AS_BEFORE),), functools.partial(release, node, Farewell.AS_BEFORE)
         )
-    if not uses_builtin(node):
+    if not node.agent_layout:
         return None
     found = builtin.examine(node)
 
@@ -133,7 +129,6 @@ def release(node: NodeConfig, farewell: Farewell) -> None:
 
 def refuse_restart(node: NodeConfig, changes: PendingChanges, status: StatusReply) -> None:
     """Raise `RaftctlError` if only `apply` can do what a restart with the edited file needs."""
-    layout = node.replication.builtin if node.replication else None
-    is_unprepared = layout and not layout.read_site()
+    is_unprepared = node.agent_layout and not node.agent_layout.read_site()
     if DATABASE in changes.restart and (is_unprepared or is_removed(node, status)):
         raise RaftctlError('the edit of "replication" also changes the database', hint="run: raftctl apply")

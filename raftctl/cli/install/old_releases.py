@@ -56,8 +56,7 @@ def check_daemon(node: NodeConfig, outcome: str = "") -> None:
 
 def check_members(node: NodeConfig, outcome: str = "") -> None:
     """Refuse a new host by the members that answer, unless one of them already runs this release."""
-    others = [each for each in (*node.cluster_nodes, node.join) if each and each != node.address]
-    results = probe(others, node.address, node.secrets, _PROBE_S, read_second_routes(node))
+    results = probe(node.listed_peers, node.address, node.secrets, _PROBE_S, read_second_routes(node))
     versions = {abbreviate(address): each.hello.release for address, each in results.items() if each.hello}
     if __version__ not in versions.values():
         refuse(versions, outcome)

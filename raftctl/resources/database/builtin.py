@@ -59,7 +59,7 @@ def _run_step(layout: AgentLayout, step: str, site: AgentSite, limit_s: float, *
 
 def _run_configured(step: str, node: NodeConfig, limit_s: float, *rest: str) -> dict[str, Any]:
     replication = not_none(node.replication)
-    layout = not_none(replication.builtin)
+    layout = not_none(node.agent_layout)
     other = builtin_agents.find_prepared(node.service_name)
     if other not in (None, layout):
         raise UsageError(
@@ -86,7 +86,7 @@ def prepare(node: NodeConfig) -> None:
 
 def review_settings(node: NodeConfig) -> SettingsPlan:
     """The plan is empty if the host is not prepared yet, because `prepare` then installs the settings."""
-    layout = node.replication and node.replication.builtin
+    layout = node.agent_layout
     if not (layout and layout.SETTINGS_FILES and layout.read_site()):
         return SettingsPlan()
     return codec.decode(SettingsPlan, _run_configured("review", node, _EXAMINE_S))

@@ -27,7 +27,7 @@ def test_a_list_of_two_agents_is_refused(tmp_path, agents):
 
 @pytest.mark.parametrize("agent", ["postgres-agent", "redis-agent"])
 def test_each_name_means_its_own_agent(tmp_path, agent):
-    assert agent == load_node(tmp_path, replication=agent).replication.builtin.AGENT
+    assert agent == load_node(tmp_path, replication=agent).agent_layout.AGENT
 
 
 def test_the_builtin_agent_needs_no_file_and_is_no_script(tmp_path):
