@@ -22,6 +22,7 @@ class AgentLayout(Protocol):
 
     AGENT: str
     TITLE: str
+    UNIT_NAMES: str
     PASSWORD_FILE: str
     SETTINGS_FILES: tuple[str, ...]
     """The site's files for the database. One in hosts/NAME/ adds to the shared one, and keeps that path."""
@@ -39,9 +40,6 @@ class AgentLayout(Protocol):
 
     def find_prepared(self, service: str = "") -> str:
         """Return the database that starts read-only, for `service` if given. It may be only half prepared."""
-
-    def find_stale_copy(self, service: str) -> str:
-        """Return the drop-in with which `service` has permanently stopped a copy, or ""."""
 
     def render_demotion(self, directory: str) -> str:
         """Return the keeper's script, which needs no Python. `directory` has the password."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from raftctl.agent.files import AgentLayout
+from raftctl.agent.files import STALE_FILE, AgentLayout, describe_stale, find_drop_ins
 from raftctl.postgres import layout as postgres
 from raftctl.redis import layout as redis
 
@@ -39,4 +39,6 @@ def find_prepared(service: str) -> AgentLayout | None:
 
 
 def find_stale_copy(service: str) -> str:
-    return next(filter(None, (each.find_stale_copy(service) for each in AGENTS.values())), "")
+    """Return the drop-in with which `service` has permanently stopped a copy, or ""."""
+    found = (find_drop_ins(each.UNIT_NAMES, STALE_FILE, describe_stale(service)) for each in AGENTS.values())
+    return next((path for paths in found for path in paths.values()), "")

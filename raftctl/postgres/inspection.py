@@ -54,7 +54,7 @@ _UNARCHIVED = """select left(name, -6) from pg_ls_archive_statusdir(), pg_stat_a
     greatest(last_failed_time, now() - '{} s'::interval)
         > greatest(last_archived_time, modification, pg_conf_load_time()) order by 1 limit 1"""
 _AWAITS_USUAL_NAME = r"select where current_setting('synchronous_standby_names') ~* '\mraftctl\M'"
-# An earlier release has not granted this.
+# The role of a 2.0.0 primary lacks this privilege.
 _SOURCE = """select pg_conf_load_time(), host(inet_server_addr()), host(inet_client_addr())
     where not pg_is_in_recovery() and has_table_privilege('pg_file_settings', 'select')"""
 # The two sessions have different roles, whose own settings hide the server's, and load different libraries.

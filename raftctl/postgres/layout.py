@@ -126,10 +126,6 @@ def is_released() -> bool:
     return not os.path.exists(START_SCRIPT)  # a lost `SITE` would not show that
 
 
-def find_stale_copy(service: str) -> str:
-    return next(iter(files.find_drop_ins(UNIT_NAMES, STALE_FILE, files.describe_stale(service)).values()), "")
-
-
 def find_prepared(service: str = "") -> str:
     found = files.find_drop_ins(UNIT_NAMES, "replica.conf", START_SCRIPT)
     order = service and f"\nBefore={service}.service\n"

@@ -334,7 +334,7 @@ class PgServer:
         try:
             pid = self.require_postmaster().pid
             before = self._read_checkpoint(_IN_PRODUCTION)
-            if not before or os.path.exists(f"{self.data}/raftctl.promoting") or self.query(_CONSUMERS, 1.0):
+            if not before or os.path.exists(self.promotion_marker) or self.query(_CONSUMERS, 1.0):
                 return None
             os.kill(pid, signal.SIGINT)
         except (RaftctlError, OSError):

@@ -87,8 +87,7 @@ class RedisInspector:
         lines = source.ask("ACL", "LIST")
         if is_round:
             own = self._server.read_settings("*")
-            reply = source.ask("CONFIG", "GET", *rules.list_shared(own))
-            theirs = dict(zip(reply[::2], reply[1::2]))
+            theirs = rules.parse_settings(source.ask("CONFIG", "GET", *rules.list_shared(own)))
             self._settings = rules.find_differences(own, theirs)
             self._server.note_limit(theirs["maxmemory"])
         locked, other = rules.compare_users(

@@ -89,10 +89,6 @@ def find_prepared(service: str = "") -> str:
     return next((product for product, text in _read_drop_ins().items() if order in text), "")
 
 
-def find_stale_copy(service: str) -> str:
-    return next(iter(files.find_drop_ins(UNIT_NAMES, STALE_FILE, files.describe_stale(service)).values()), "")
-
-
 def is_recipe(path: str) -> bool:
     return files.has_digest(read_bytes(path), _AGENT_SHA256)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 Info = Mapping[str, str]
 Users = Mapping[str, frozenset[str]]
@@ -29,6 +29,11 @@ _HEADROOM_BYTES = 4 << 20
 
 def parse_info(text: str) -> dict[str, str]:
     return dict(line.split(":", 1) for line in text.split("\r\n") if ":" in line)
+
+
+def parse_settings(reply: Sequence[str]) -> dict[str, str]:
+    """Return the names and values in the reply to CONFIG GET."""
+    return dict(zip(reply[::2], reply[1::2]))
 
 
 def parse_users(lines: Iterable[str]) -> dict[str, frozenset[str]]:

@@ -145,8 +145,7 @@ class RedisServer:
         return rules.parse_info(self.ask(*INFO, timeout_s=timeout_s))
 
     def read_settings(self, *names: str) -> dict[str, str]:
-        reply = self.ask("CONFIG", "GET", *names)
-        return dict(zip(reply[::2], reply[1::2]))
+        return rules.parse_settings(self.ask("CONFIG", "GET", *names))
 
     def read_setting(self, name: str) -> str:
         return self.read_settings(name)[name]
@@ -201,7 +200,7 @@ class RedisServer:
         )
         info = rules.parse_info(text)
         users = rules.parse_users(lines)
-        settings = dict(zip(reply[::2], reply[1::2]))
+        settings = rules.parse_settings(reply)
         default = users.get("default", frozenset())
         password = settings["requirepass"]
         if password and {"nopass", f"#{rules.digest(password)}"} & default:
