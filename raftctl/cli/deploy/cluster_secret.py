@@ -1,4 +1,4 @@
-"""Chooses the secret that a deployment gives the hosts, and keeps the directory's copy through a rotation."""
+"""Chooses a deployment's secret and database password, and keeps the directory's copies of them."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import os
 from collections.abc import Iterator, Sequence
 
 from raftctl.cli import output
-from raftctl.cli.deploy import plan
-from raftctl.cli.deploy.directory import SiteDirectory
+from raftctl.cli.deploy import databases, plan
+from raftctl.cli.deploy.directory import SiteDirectory, read_directory
+from raftctl.cli.deploy.messages import SiteFile
 from raftctl.cli.deploy.plan import AllFacts
 from raftctl.cli.install import keygen
+from raftctl.config.builtin_agents import AGENTS
 from raftctl.config.json_file import SIZE_LIMIT, read_regular
 from raftctl.util.errors import UsageError
 
@@ -78,8 +80,19 @@ class SiteSecret:
             )
         return "a new secret", keygen.generate().pem
 
+    def add_password(self, facts: AllFacts) -> SiteDirectory:
+        """Return the directory with the password of its built-in agent, if it lacks one."""
+        site = self._site
+        if not (layout := AGENTS.get(site.lacks_password)):
+            return site
+        held = databases.find_password(facts, site.servers, layout.PASSWORD_FILE)
+        content = held or f"{os.urandom(16).hex()}\n".encode()
+        what = "the servers' password" if held else "a new password"
+        self._unsaved[os.path.join(site.path, layout.PASSWORD_FILE)] = f"{what} for {layout.TITLE}", content
+        return read_directory(site.path, {layout.PASSWORD_FILE: SiteFile(content)})
+
     def save(self) -> None:
-        """Write what `choose` has made or found to the directory."""
+        """Write what `choose` and `add_password` have made or found to the directory."""
         for path, (what, content) in self._unsaved.items():
             if not self._is_dry_run:
                 output.write_file(path, content)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
-import os
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Callable, TypeVar
 
-from raftctl.agent.files import AgentLayout
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.deploy import databases, plan, reverts
@@ -32,7 +30,6 @@ from raftctl.cli.deploy.messages import (
 from raftctl.cli.deploy.plan import AllChanges, AllFacts, DeployStep
 from raftctl.cli.deploy.session import AgentSession, OwnProgram
 from raftctl.cli.deploy.transcript import Transcript, show
-from raftctl.config.builtin_agents import AGENTS
 from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError, join_clauses
 from raftctl.util.exit_status import DONE
 from raftctl.version import __version__
@@ -125,7 +122,6 @@ class _Deployment:
         self._marks = MarkOutdated()
         self._has_steps = False
         self._first_primary = ""
-        self._unsaved_password: tuple[str, AgentLayout, bytes] | None = None  # its description and content
 
     def run(self) -> None:
         with _adding(_UNCHANGED):
@@ -136,7 +132,7 @@ class _Deployment:
                 steps = self._plan_rollback(facts, hosts)
             else:
                 secrets = self._secret.choose(facts, rotates=self._options.rotate_secret)
-                self._choose_password(facts)
+                self._site = self._secret.add_password(facts)
         if self._options.rollback:
             with _adding(_REPEAT):
                 self._mark_skipped(facts, facts[hosts[0]].base)
@@ -161,23 +157,6 @@ class _Deployment:
             _on_all(
                 [host], lambda host: self._sessions[host].call(request, StepOutcome, lambda t: show("", t))
             )
-
-    def _choose_password(self, facts: AllFacts) -> None:
-        if layout := AGENTS.get(self._site.lacks_password):
-            held = databases.find_password(facts, self._site.servers, layout.PASSWORD_FILE)
-            content = held or f"{os.urandom(16).hex()}\n".encode()
-            self._unsaved_password = "the servers' password" if held else "a new password", layout, content
-            self._site = read_directory(self._site.path, {layout.PASSWORD_FILE: SiteFile(content)})
-
-    def _save_password(self) -> None:
-        if self._unsaved_password:
-            what, layout, content = self._unsaved_password
-            path = os.path.join(self._site.path, layout.PASSWORD_FILE)
-            if not self._options.dry_run:
-                output.write_file(path, content)
-            verb = "would save" if self._options.dry_run else "saved"
-            output.report(f"{verb} {what} for {layout.TITLE} as {path}; keep it private, and out of git")
-        self._unsaved_password = None
 
     def _connect(self) -> None:
         _on_all(self._sessions, lambda host: self._sessions[host].connect())
@@ -243,7 +222,6 @@ class _Deployment:
             steps = plan.plan_deployment(facts, changes, site.digest)
             plan.check_quorum(facts, steps)
             self._secret.save()
-            self._save_password()
             is_edit = any(changes[host].applies for host in site.servers if host in changes)
             # Adopting files that were installed by hand leaves no server behind.
             self._mark_skipped(facts, site.digest if is_edit or plan.find_settled(facts) else "")
