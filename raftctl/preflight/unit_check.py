@@ -89,7 +89,7 @@ def check_timer_groups(site: Site) -> Iterator[Hazard]:
         if group.is_certain:
             yield Hazard(
                 group.unit,
-                f"{group.fact}",
+                group.fact,
                 f"take {group.timer} out of the group and its order, and list it on its own; see: raftctl "
                 "help standby",
             )

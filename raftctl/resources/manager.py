@@ -254,9 +254,8 @@ class ResourceManager:
         self._on_step(now, event, actions)
 
     def _follow_hook_units(self, report: Report, *, is_poll: bool) -> None:
-        is_due = (
-            is_poll or report.hook_guard is not self._hook_guard
-        )  # an operator may have changed the files
+        # An operator may have changed the files, so each poll sets them again.
+        is_due = is_poll or report.hook_guard is not self._hook_guard
         if is_due and self._has_recovered and report.hook_guard is not HookGuard.UNDECIDED:
             self._hook_guard = report.hook_guard
             self._warn(self._hook_flag.set(is_blocked=report.hook_guard is HookGuard.BLOCKED))

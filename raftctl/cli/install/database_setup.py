@@ -7,11 +7,11 @@ drained, and its copy is stopped. The last primary goes last, and is neither dem
 from __future__ import annotations
 
 import functools
-from typing import Callable, NamedTuple
 
 from raftctl.agent.files import read_bytes
 from raftctl.cli import output
 from raftctl.cli.install import database_edit
+from raftctl.cli.install.systemd_host import HostStep
 from raftctl.config import builtin_agents
 from raftctl.config.pending import PendingChanges
 from raftctl.config.schema import NodeConfig
@@ -30,17 +30,10 @@ _OUTCOMES = {
 }
 
 
-class DatabaseStep(NamedTuple):
-    preview: tuple[str, ...]
-    run: Callable[[], None]
-
-
-def plan(node: NodeConfig, status: StatusReply | None = None) -> DatabaseStep | None:
+def plan(node: NodeConfig, status: StatusReply | None = None) -> HostStep | None:
     """Return what the file calls for, apart from `is_removed`. Needs root; raises `RaftctlError`."""
     if is_abandoned(node) and not (status and is_running_builtin(status)):
-        return DatabaseStep(
-            (describe(Farewell.AS_BEFORE),), functools.partial(release, node, Farewell.AS_BEFORE)
-        )
+        return HostStep((describe(Farewell.AS_BEFORE),), functools.partial(release, node, Farewell.AS_BEFORE))
     if not node.agent_layout:
         return None
     found = builtin.examine(node)
@@ -52,9 +45,9 @@ def plan(node: NodeConfig, status: StatusReply | None = None) -> DatabaseStep | 
         output.line(f"{'updated' if found.is_prepared else 'prepared'} {found.name}")
 
     if not found.is_prepared:
-        return DatabaseStep((f"would prepare {found.name} for replication, and restart it",), prepare)
+        return HostStep((f"would prepare {found.name} for replication, and restart it",), prepare)
     preview = (*(f"would write {path}" for path in found.writes), f"would reload {found.name}")
-    return DatabaseStep(preview, prepare) if found.writes else None
+    return HostStep(preview, prepare) if found.writes else None
 
 
 def has_followed(node: NodeConfig) -> bool:

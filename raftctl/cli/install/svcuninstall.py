@@ -8,12 +8,7 @@ import shlex
 
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
-from raftctl.cli.install import (
-    dropin_files,
-    extras,
-    first_install,
-    svcinstall,
-)
+from raftctl.cli.install import dropin_files, extras, first_install, svcinstall
 from raftctl.cli.install.systemd_host import (
     SystemdHost,
     call_systemctl,

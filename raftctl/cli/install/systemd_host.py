@@ -7,7 +7,7 @@ import os
 import shlex
 import subprocess
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Callable, NamedTuple
 
 from raftctl.cli import output
 from raftctl.config.locate import OTHER_UNITS, SYSTEM_UNITS
@@ -47,6 +47,13 @@ class SystemdHost(NamedTuple):
         return [
             os.path.join(directory, service) for directory in (self.units, self.restart_scripts) if directory
         ]
+
+
+class HostStep(NamedTuple):
+    """One step of a plan: the lines that --dry-run prints, and the function that carries it out."""
+
+    preview: Sequence[str]
+    run: Callable[[], None]
 
 
 @contextlib.contextmanager
