@@ -8,4 +8,5 @@
 - `keeper`, `keeper_file`, `keeper_renewal`: stopping the units if raftctl cannot (P6.4)
 - `pid_files`, `logins`: whether a unit's daemon runs outside it
 - `dropins`, `guards`: the drop-ins and the flag file that keep a unit from starting on a standby (P6.7)
+- `hook_units`, `hook_flag`: the same for the units that the hooks start and stop (P6.19)
 """
