@@ -17,7 +17,7 @@ sys.path.insert(0, str(TOP))
 from raftctl.cli import markdown
 from raftctl.version import RELEASE_DATE
 
-LANGUAGES = ("sh", "json", "jsonc", "ini", "yaml", "python", "nginx", "dockerfile", "text")
+LANGUAGES = ("sh", "json", "jsonc", "ini", "yaml", "python", "php", "nginx", "dockerfile", "text")
 # groff would print typographic characters for these, which a shell does not understand.
 ESCAPES = str.maketrans(
     {"\\": r"\e", "-": r"\-", "'": r"\(aq", '"': r"\(dq", "`": r"\(ga", "^": r"\(ha", "~": r"\(ti"}

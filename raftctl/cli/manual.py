@@ -31,6 +31,7 @@ class Guide(NamedTuple):
 _OPERATIONS = "raftctl-operations.7"
 # Every page has a row without sections.
 GUIDES = {
+    "tutorial": Guide("from three bare hosts to a web application on PostgreSQL", "raftctl-tutorial.7"),
     "commands": Guide("all commands, their options and exit statuses", "raftctl.1"),
     "config": Guide("the configuration file and its keys", "raftctl.json.5"),
     "setup": Guide(

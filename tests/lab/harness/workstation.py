@@ -14,23 +14,28 @@ from harness.hosts import BOOT_LIMIT_S, HOSTS, TOP, expect, in_parallel
 _SSH = 'while [ "$1" != -- ]; do shift; done; host=$2; shift 2; exec {lab} run "$host" -- sh -c "$*"'
 
 
+def checkout(lab):
+    """Return the path of the operator's checkout."""
+    return Path(lab.directory, "checkout")
+
+
 def save(lab, name, text):
     """Save a file in the operator's checkout."""
-    path = Path(lab.directory, "checkout", name)
+    path = checkout(lab) / name
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, encoding="utf-8")
 
 
 def run_as_operator(lab, command, status=0):
     """Run a shell command in the operator's checkout, and expect its exit status."""
-    checkout = Path(lab.directory, "checkout")
-    if not (checkout / "raftctl.py").exists():
-        (checkout / "raftctl.py").symlink_to(Path(TOP, "raftctl.py"))
+    program = checkout(lab) / "raftctl.py"
+    if not program.exists():
+        program.symlink_to(Path(TOP, "raftctl.py"))
     ssh = shlex.join(["sh", "-c", _SSH.format(lab=shlex.join(lab.command)), "ssh"])
     print(f"    op# {command.strip()}", flush=True)
     done = subprocess.run(
         ["sh", "-c", command],
-        cwd=checkout,
+        cwd=program.parent,
         env=dict(os.environ, RAFTCTL_SSH=ssh),
         stdin=subprocess.DEVNULL,
         timeout=BOOT_LIMIT_S,

@@ -10,7 +10,7 @@ from support.keys import write_secret
 from support.live.cluster import raftctl
 from support.man_pages import PAGES, cron_jobs, literals, page
 from support.paths import TOP
-from support.readme import Section
+from support.readme import TUTORIAL, Section
 
 from raftctl.actions import ACTIONS, Trait, has_trait
 from raftctl.cli import manual, markdown
@@ -272,7 +272,15 @@ def test_readme_configuration_loads(tmp_path):
     write_secret(tmp_path / "secret")
     config = json.loads(Section("Install").block("json"))
     load_text(json.dumps(config), tmp_path)
-    config.update(json.loads("{" + Section("Run a service").block("json") + "}"))
+    for title in "Replicate a database", "Run a service":
+        config.update(json.loads("{" + Section(title).block("json") + "}"))
+        load_text(json.dumps(config), tmp_path)
+
+
+def test_tutorial_configuration_loads(tmp_path):
+    write_secret(tmp_path / "secret")
+    config = json.loads(Section("Set up the database", TUTORIAL).block("json"))
+    config.update(json.loads("{" + Section("Add the application", TUTORIAL).block("json") + "}"))
     load_text(json.dumps(config), tmp_path)
 
 
