@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from raftctl.failover.causes import Reason
 from raftctl.failover.follower_hook import DEADLINE_TENTHS
-from raftctl.failover.model import State
+from raftctl.failover.model import DATABASE, State
 from raftctl.failover.notify.event_names import LEADER_HOOK
 from raftctl.ipc import LeadState
 from raftctl.observe import databases
@@ -130,12 +130,16 @@ def why_no_takeover(status: StatusReply) -> str | None:
     return leader.report.reason if leader.report else None
 
 
+def _name_resource(name: str) -> str:
+    return "the primary database" if name == DATABASE else name
+
+
 def pending_stops(members: Sequence[MemberRow]) -> list[str]:
     """Return a line for each member whose resources are stopping: what it waits for, and for how long."""
     return [
         f"{', '.join(row.resources.frozen)} frozen on {row.name}, to finish stopping if that host leads again"
         if row.resources.frozen
-        else f"{row.name} is waiting for {', '.join(row.resources.waiting_for)} to stop"
+        else f"{row.name} is waiting for {', '.join(map(_name_resource, row.resources.waiting_for))} to stop"
         # With a unit, the limit is only the cap, and says nothing about the timeouts that systemd applies.
         + (f" (limit: {limit_s} s)" if 0 < (limit_s := row.resources.stop_limit_ms // 1000) < 3600 else "")
         for row in members
