@@ -32,7 +32,7 @@ from raftctl.cli.deploy.messages import (
 from raftctl.cli.install.rolling_restart import IN_ORDER_VARIABLE
 from raftctl.cli.output import DEPLOY_VARIABLE
 from raftctl.storage.disk_io import SYSTEM
-from raftctl.util.errors import RaftctlError, TimedOut, not_none
+from raftctl.util.errors import RaftctlError, TimedOut, full_text, not_none
 from raftctl.util.exit_status import NO
 from raftctl.util.fs import reason
 
@@ -78,7 +78,7 @@ def serve() -> None:
             else:
                 host_steps.StepRunner(not_none(staged), _say).run(StepKind[request.step], request.target)
         except RaftctlError as error:
-            reply = StepOutcome(error.exit_status, str(error))
+            reply = StepOutcome(error.exit_status, full_text(error))
         except OSError as error:
             reply = StepOutcome(NO, f"{error.filename or 'cannot write a file'}: {reason(error)}")
         _send(reply)
