@@ -31,7 +31,6 @@ PREVIOUS = "2.0.0"
 _COMMITS = {
     PREVIOUS: "fa7c3efe129335fe6c85132be8b306388e28c9db",
     "1.6.19": "662d628803970fbae8ac146d47410327a55ccc4d",
-    "1.6.4": "751eb309badd70cfc91d1fba0bdbf3d39277847f",
 }
 OLD = f"{PREVIOUS}.pyz"
 NEW = "checkout.pyz"

@@ -47,11 +47,10 @@ def with_reports(**reports):
 @pytest.mark.parametrize(
     "code, version, is_named",
     [
-        ("edit_invalid", "1.0.0", True),
-        ("edit_invalid", "1.6.9", True),  # as text, it sorts after 1.6.10
+        ("edit_invalid", "2.0.0", True),
         ("edit_invalid", __version__, False),
-        ("edit_invalid", "10.0.0", False),
-        ("edit_pending", "1.0.0", False),
+        ("edit_invalid", "10.0.0", False),  # as text, it sorts first
+        ("edit_pending", "2.0.0", False),
     ],
 )
 def test_svcrestart_is_named_if_an_older_daemon_finds_its_file_invalid(cli, host, code, version, is_named):
