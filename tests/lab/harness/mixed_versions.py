@@ -70,6 +70,15 @@ def pack_previous(directory):
     return path
 
 
+def pack_for_hosts(lab):
+    """Create OLD and NEW with the hosts' bytecode, which each command would otherwise compile."""
+    shutil.copy(os.path.join(lab.directory, "raftctl.pyz"), os.path.join(lab.directory, NEW))
+    path = pack_previous(lab.directory)
+    lab("push", path, f"{HOSTS[0]}:/opt/")
+    lab.run(HOSTS[0], f"python3 /opt/{OLD} pack --compile -o /opt/compiled", quiet=True)
+    lab("pull", f"{HOSTS[0]}:/opt/compiled", path)
+
+
 def _check_out(directory, version):
     if shutil.which("git") is None:
         raise CannotRun(f"install git, which is needed to check out release {version}")
@@ -221,7 +230,7 @@ class MixedCluster:
 
 def upgrade_and_roll_back(lab):
     """Run the test on fresh hosts. Raises Failed or CannotRun."""
-    pack_versions(lab.directory)
+    pack_for_hosts(lab)
     cluster = MixedCluster(lab)
     in_parallel(cluster.install, HOSTS)
     try:

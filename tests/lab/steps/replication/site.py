@@ -295,7 +295,9 @@ class Site:
         usual = {"clusterNodes": self.servers, "witness": witness, "vip": VIP}
         merged = {**usual, "replication": self.database.agent, **self.config, **keys}
         self.config = merged
-        text = json.dumps({key: value for key, value in merged.items() if value is not None})
+        self.write_config(json.dumps({key: value for key, value in merged.items() if value is not None}))
+
+    def write_config(self, text):
         self.on(HOSTS, f"echo {shlex.quote(text)} > /etc/raftctl/config.json && sync -f /etc")
 
     def start(self, **keys):
