@@ -396,22 +396,31 @@ def restore(site):
 @step
 @installs
 def application(site):
-    """A listed unit can write at its start and at its stop."""
+    """A listed unit and the hooks can write at their start and at their stop."""
     site.prepare()
     site.follow_recipe()
     unit = (
         "[Service]\nExecStartPre=/etc/raftctl/add 1\nExecStart=sleep infinity\nExecStop=/etc/raftctl/add 2\n"
     )
     for host in site.servers:
-        cases = "".join(f"{each}) {site.database.add(f'-{host[1:]}{each}')} ;;\n" for each in (1, 2))
+        cases = "".join(f"{each}) {site.database.add(f'-{host[1:]}{each}')} ;;\n" for each in range(1, 5))
         script = f"#!/bin/sh\ncase $1 in\n{cases}esac\n"
         site.lab.write(host, {"add": (script, 0o755), "app.service": (unit, 0o644)})
     site.on(site.servers, "mv /etc/raftctl/app.service /etc/systemd/system/ && systemctl daemon-reload")
-    site.start(services=["app"])
+    # On a standby, the database is read-only.
+    events = {"leader": "add 3", "follower": ["sh", "-c", "/etc/raftctl/add 4 || true"]}
+    site.start(services=["app"], events=events)
     site.settle()
     site.run(WITNESS, f"raftctl transfer {H2}")
     recover(site, may_copy=True)
-    expect({-11, -12, -21} <= site.values(H2), "a write of the application is missing")
+    expect({-11, -12, -13, -14, -21, -23} <= site.values(H2), "a write of the application is missing")
+    site.run(H2, "raftctl hook rerun")
+    recover(site)
+    expect({-22, -24} <= site.values(H2), "a write of the rerun is missing")
+    site.isolate(H2)
+    site.served_by(H1)
+    expect(site.primaries() == [H1], "the isolated database is still a primary")
+    recover(site, may_lose=True, may_copy=True)
 
 
 @step

@@ -27,9 +27,11 @@ def unsafe_setups(site):
         site.wait("the report", lambda: "unsafe_setup" in str(site.status().get("problems")))
         edit_dropins("s/^#Before=raftctl/Before=raftctl/")
         site.run(replica, "cp /etc/raftctl/config.json /root/config.json")
-        site.run(replica, f"""sed -i '0,/{{/s//{{"services": "{unit}", /' /etc/raftctl/config.json""")
-        refuses("apply", "no replica could run")
-        site.run(replica, "cp /root/config.json /etc/raftctl/config.json")
+        hooks = f'"leader": "systemctl start {unit}", "follower": "systemctl stop {unit}"'
+        for key in f'"services": "{unit}"', f'"events": {{{hooks}}}':
+            site.run(replica, f"sed -i '0,/{{/s//{{{key}, /' /etc/raftctl/config.json")
+            refuses("apply", "no replica could run")
+            site.run(replica, "cp /root/config.json /etc/raftctl/config.json")
         site.settle()
     site.verify()
 
