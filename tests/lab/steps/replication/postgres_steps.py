@@ -106,13 +106,21 @@ def slow_reader(site):
 def limits(site):
     """Both servers keep running if max_connections is raised on one, and then lowered again."""
     _, replica = roles(site)
+    # A server keeps its former primary's higher limit, until `apply` lowers it on both.
+    allowed = "database_differs", "database_restart_pending"
     for value in 200, 50:
         line = f"echo max_connections = {value} > {CONF}/conf.d/limit.conf"
         site.run(replica, f"{line} && systemctl restart {site.database.unit}")
-        site.settle(allowed=["database_differs"])
+        site.settle(allowed)
         site.run(WITNESS, f"raftctl transfer {site.replicas[0]}")
-        recover(site)
+        site.settle(allowed)
+        site.verify()
     site.run(replica, f"rm {CONF}/conf.d/limit.conf")
+    await_problem(site, "database_restart_pending", "raftctl apply")
+    for host in *site.replicas, site.primary:
+        site.run(host, "raftctl apply")
+    recover(site)
+    expect(set(site.on(site.servers, sql("show max_connections"))) == {"100"}, "the limit is not the files'")
 
 
 def crowded(site):
