@@ -162,7 +162,7 @@ def stop_with_lag(site):
 def power_loss(site):
     """A replica within maxLag takes over, and the former primary saves the difference."""
     primary, replica = roles(site)
-    fall_behind(site, replica, site.database.unsynced_s + 1)
+    fall_behind(site, replica, 1)  # after about 2 s, a replica of Redis is ruled out
     site.power_off(primary)
     site.unblock()
     site.served_by(replica)
