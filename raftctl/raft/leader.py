@@ -36,7 +36,7 @@ from raftctl.util.refusals import Refusal, RefusalReason
 if TYPE_CHECKING:
     from raftctl.raft.snapshot_transfer import Sending
 
-# Followers learn of a commit within this time, however long the heartbeat interval is.
+# The longest heartbeat interval while followers have yet to learn of a commit.
 COMMIT_NOTICE_NS = 100 * MS
 # Maximum bytes of entries per append. Larger appends would delay heartbeats.
 CHUNK_BYTES = 64 * 1024
@@ -168,6 +168,7 @@ def on_timer(state: RaftState, leading: LeaderState, now: Instant) -> None:
         state.become_follower(now, state.term, None)
         return
     if now.reached(leading.heartbeat_due):
+        leading.heartbeat_at = now
         leading.heartbeat_due = now.plus(state.timing.heartbeat)
         leading.caught_up_index = leading.committed_at_heartbeat
         leading.committed_at_heartbeat = max(state.commit_index, leading.committed_at_heartbeat)
@@ -280,7 +281,7 @@ def replicate(state: RaftState, leading: LeaderState, now: Instant) -> None:
         start_round(state, leading, now, leading.progress if is_news else _fastest_quorum(state, leading))
         lease.renew(state, leading, now)  # a single voter is its own quorum
     if state.commit_index > leading.committed_at_heartbeat:
-        leading.heartbeat_due = min(leading.heartbeat_due, now.plus(COMMIT_NOTICE_NS))
+        leading.heartbeat_due = min(leading.heartbeat_due, leading.heartbeat_at.plus(COMMIT_NOTICE_NS))
     last = state.log.last_index
     append = None
     length = 0

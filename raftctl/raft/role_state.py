@@ -46,6 +46,7 @@ class LeaderState:
         self.is_any_full = False  # some peer has a full disk
         self.rounds = Rounds()
         self.reads = Reads()
+        self.heartbeat_at = now
         self.heartbeat_due = now.plus(heartbeat_ns)  # read rounds do not postpone it
         # `caught_up_index` trails the commit index by one or two heartbeats. Under constant writes, a peer
         # with a slow disk would never reach the commit index itself (dissertation §4.2.1).

@@ -850,6 +850,13 @@ MUTANTS = (
         ("unit cluster/store/write_cost",),
     ),
     Mutant(
+        "commit_notice_counts_from_the_commit",
+        "raft/leader.py",
+        "leading.heartbeat_at.plus(COMMIT_NOTICE_NS)",
+        "now.plus(COMMIT_NOTICE_NS)",
+        ("unit raft/core_flow",),
+    ),
+    Mutant(
         "caught_up_requires_the_commit_index",
         "raft/leader.py",
         "        leading.caught_up_index = leading.committed_at_heartbeat\n",

@@ -246,3 +246,12 @@ def test_a_commit_brings_a_distant_heartbeat_forward_once():
     leader.beat()
     leader.beat()
     assert len(leader.sent) == 1
+
+
+def test_a_commit_long_after_the_last_heartbeat_is_announced_at_once():
+    leader = Leader(heartbeat_ms=240)
+    leader.beat()
+    leader.propose(1)
+    leader.acknowledge(3)
+    leader.give(TimerFired())
+    assert [message.commit for message in leader.sent] == [3]
