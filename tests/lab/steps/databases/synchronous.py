@@ -1,4 +1,4 @@
-"""What `databases --synchronous` measures, apart from the outages of a switchover and of `kill -9`.
+"""What `databases --synchronous` measures, apart from the outages that it measures without that option.
 
 - Commits a second: pgbench inserts single rows on the primary. The systems take turns, and a ratio is the
   median of each round's ratio.
