@@ -524,7 +524,10 @@ class HealthChanged(NamedTuple):
 
 
 class PortsRead(NamedTuple):
-    """The TCP ports that listen on this host now. This precedes a `ProbeOutcome`, and a failed `follower`."""
+    """The TCP ports that listen on this host. This precedes a failed `follower`, and each `ProbeOutcome`.
+
+    For a run that has passed, they are those at its start.
+    """
 
     ports: tuple[int, ...]
 

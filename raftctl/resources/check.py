@@ -23,6 +23,7 @@ from raftctl.failover.model import (
     ChangeState,
     Fault,
     HealthChanged,
+    PortsRead,
     ProbeOutcome,
     Report,
     State,
@@ -31,7 +32,7 @@ from raftctl.failover.model import (
 from raftctl.failover.notify.event_names import CHECK, MONITOR
 from raftctl.ipc import MonitorVerdict
 from raftctl.resources.context import NodeContext
-from raftctl.resources.driver import Post, post_ports
+from raftctl.resources.driver import Post, read_ports
 from raftctl.resources.environment import hook_environment, hook_input
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookProcess, Outcome
@@ -69,6 +70,7 @@ class Probe:
         self.check: Check | None = None
         self.status = CheckStatus("")
         self.has_passed = False  # since the last `configure`
+        self.ports_at_start: PortsRead | None = None  # of the latest run
         self._process: HookProcess | None = None
         self._is_started = False
         self._awaits_result = False  # False once the process has been killed
@@ -140,6 +142,7 @@ class Probe:
 
         self._next_ns = self._loop.now() + check.interval_ns
         self._awaits_result = True
+        self.ports_at_start = read_ports(self._context)
         self._timer = self._loop.after(check.timeout_ns, lambda: self._time_out(check, process))
         process = self._process = self.process_type(
             self._loop, log_output, lambda outcome: self._exited(check, process, outcome)
@@ -263,7 +266,12 @@ class _ProbeSet:
 
     def _post_outcome(self, context: NodeContext, probe: Probe) -> None:
         status = probe.status
-        if status.last and probe.label not in self._trials and post_ports(context, self._post):
+        if not status.last or probe.label in self._trials:
+            return
+        # A service can die between its answer and the end of a run that passes.
+        ports = probe.ports_at_start if status.last.passed else read_ports(context)
+        if ports:
+            self._post(ports)
             is_failing = status.verdict is Verdict.FAILING
             self._post(ProbeOutcome(probe.label, status.last.passed, is_failing, status.required))
 

@@ -90,12 +90,10 @@ class Driver(abc.ABC):
         """Kill the driver's own processes, because this process is exiting."""
 
 
-def post_ports(context: NodeContext, post: Post) -> bool:
-    """Post `PortsRead` if the listening ports can excuse a failed `follower` hook. Return whether it did."""
+def read_ports(context: NodeContext) -> PortsRead | None:
+    """Return the listening ports, if they can excuse a failed `follower` hook."""
     ports = context.read_ports() if context.config.follower_omits_required else None
-    if ports is not None:
-        post(PortsRead(ports))
-    return ports is not None
+    return None if ports is None else PortsRead(ports)
 
 
 def stop_facts(lease: LeaseWatch, call: Call) -> Facts:

@@ -8,7 +8,7 @@ from raftctl.failover.model import Call, Completed, Exited, HealthChanged, Kind,
 from raftctl.failover.notify.event_names import FOLLOWER_HOOK, LEADER_HOOK
 from raftctl.failover.notify.history_entry import HistoryEvent
 from raftctl.resources.context import NodeContext
-from raftctl.resources.driver import Driver, Post, post_ports, stop_facts
+from raftctl.resources.driver import Driver, Post, read_ports, stop_facts
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookRunner, Outcome, exit_text
 from raftctl.util.process_id import Group
@@ -110,8 +110,8 @@ class ScriptDriver(Driver):
         stopped_nothing = call.op is Op.STOP and not outcome.was_spawned
         reason = Reason.STOP_FAILED if stopped_nothing else Reason.SCRIPT_FAILED
         error = None if outcome.succeeded else Cause(reason, name, outcome.text, outcome.line)
-        if error and name == FOLLOWER_HOOK:
-            post_ports(self._context, self._post)
+        if error and name == FOLLOWER_HOOK and (ports := read_ports(self._context)):
+            self._post(ports)
         self._post(Completed(call.resource, call.op, error, outcome.was_killed))
 
     def _record(self, name: str, outcome: Outcome) -> None:

@@ -4,9 +4,9 @@ A `follower` hook that changes the role of a service fails when that service is 
 Both also fail if the service is alive but refuses clients, and then it is still the primary. The kernel knows
 the difference: a dead service has closed its listening socket.
 
-raftctl does not know which port is the service's. So a port counts only if it listened at the last two runs
-that passed, closed before the verdict changed and before any stop began, and is still closed. Each check
-that fails needs such a port, because another program's death says nothing about this service.
+raftctl does not know which port is the service's. So a port counts only if it listened at the start of the
+last two runs that passed, closed before the verdict changed and before any stop began, and is still closed.
+Each check that fails needs such a port, because another program's death says nothing about this service.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from support.live.cluster import NEVER_S
 from raftctl.config import schema
 from raftctl.config.schema import Check, NodeConfig
 from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.checks.listeners import ListenerTracker
 from raftctl.failover.checks.verdict import CheckReport, Result, Verdict
 from raftctl.failover.health import HealthTracker
 from raftctl.failover.model import (
@@ -26,6 +27,8 @@ from raftctl.failover.model import (
     Eligibility,
     Failure,
     Fault,
+    PortsRead,
+    ProbeOutcome,
     Report,
     State,
     TrialsChanged,
@@ -128,12 +131,17 @@ class Checks(HealthChecks):
         self.health = HealthTracker()
         self.sent = []
         self.trials = []
+        self.listeners = ListenerTracker()
         super().__init__(self.context, LEASE, self._receive)
         self.context.reports.attach(self.sent.append)
 
     def _receive(self, event):
         if isinstance(event, TrialsChanged):
             self.trials = [change.state for change in event.trials]
+        elif isinstance(event, PortsRead):
+            self.listeners.ports = event.ports
+        elif isinstance(event, ProbeOutcome):
+            self.listeners.observe(event, is_running=True)
         else:
             self.health.update(event)
 
@@ -183,6 +191,16 @@ def test_host_is_unhealthy_until_the_first_run_passes(check, clock):
     assert FakeProcess.runs[0].input.event == "check" and FakeProcess.runs[0].input.term == 7
     finish_runs(clock, 0)
     assert check.checked.verdict == PASSING and check.eligibility is Eligibility.ELIGIBLE
+
+
+def test_p6_a_service_that_dies_just_after_its_answer_to_a_check_counts_as_gone(clock):
+    check = Checks(clock, NODE._replace(follower_omits_required=True))
+    check.context.read_ports = lambda: (22, 6379)
+    check.start()
+    finish_runs(clock, 0, 0)
+    check.context.read_ports = lambda: (22,)
+    finish_runs(clock, 0, 1, 1, 1)
+    assert check.listeners.closed_port == 6379
 
 
 def test_first_failure_marks_the_check_as_failing(check, clock):
